@@ -48,3 +48,13 @@ async def test_callers_say_nothing_about_the_present(world: World) -> None:
     world.clock.advance(TTL_MS)
     reply = await world.execution.create(kind="k")
     assert reply.created_at_ms == await world.backend.now_ms() == world.now_ms
+
+
+async def test_each_due_timer_is_read_once(world: World) -> None:
+    """Timers that fall due beside unserved ones are all read, and none twice."""
+    due: list[str] = []
+    for _ in range(3):
+        due += [await world.create(delay_until_ms=world.now_ms + 1_000) for _ in range(20)]
+        world.clock.advance(1_000)
+        batch = await world.backend.timers.read_due(200)
+        assert sorted(each.execution_id for each in batch.due) == sorted(due)

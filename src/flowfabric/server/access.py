@@ -93,7 +93,7 @@ class Caller(msgspec.Struct, frozen=True):
                 command, actor=self.name or command.actor, is_known=bool(self.name)
             )
         if isinstance(command, ScheduleSet):
-            may_change = Scope.OPERATE in self.scopes
+            may_change = command.may_change and Scope.OPERATE in self.scopes
             return msgspec.structs.replace(command, actor=self.name or command.actor, may_change=may_change)
         if isinstance(command, WorkerMarkDead) and Scope.OPERATE not in self.scopes:
             return msgspec.structs.replace(command, ends_leases=False)

@@ -71,8 +71,9 @@ async def test_the_zone_of_the_machine_is_stored_by_its_name(world: World) -> No
     ).status == "unchanged"
 
 
-async def test_its_runs_name_who_has_set_it(world: World) -> None:
-    """Whoever may not change schedules can create one, and say the same again."""
+@pytest.mark.every_store
+async def test_its_runs_name_its_author(world: World) -> None:
+    """A caller that may not change schedules can create one, and set the same again."""
     says: dict[str, Any] = {"name": "hourly", "kind": "report", "expression": "1h"}
     assert (await world.schedule.set(**says, actor="ann", may_change=False)).schedule.set_by == "ann"
     assert (await world.schedule.set(**says, actor="ben", may_change=False)).schedule.set_by == "ann"
@@ -140,6 +141,7 @@ async def test_a_queue_runs_in_order(world: World) -> None:
     assert await runs(world) == ["09:00 completed", "10:00 completed", "11:00 completed", "12:00 completed"]
 
 
+@pytest.mark.every_store
 async def test_after_a_long_pause_of_all_servers(world: World) -> None:
     """Of many instants that passed none is made up for, the latest, or the latest hundred in order."""
     for catch_up in CatchUp:
@@ -232,7 +234,7 @@ async def test_instants_race(world: World) -> None:
 
 
 @pytest.mark.parametrize("is_created", [False, True])
-async def test_whoever_starts_a_run_dies(
+async def test_the_starting_process_dies(
     world: World, monkeypatch: pytest.MonkeyPatch, is_created: bool
 ) -> None:
     """Before or after the run was created: others take over soon, and the instant has one run."""

@@ -56,7 +56,7 @@ class ValkeyTimers:
         """The store's time minus this process's monotonic one."""
 
     async def read_due(self, limit: int) -> DueBatch:
-        """Read what is due now, earliest first, at most `limit` entries."""
+        """Read what is due now, earliest first: at most `limit` entries, and none twice."""
         async with self._reading:
             self._wakeups.earliest_due_ms = None
             self._is_partial = False
@@ -67,7 +67,9 @@ class ValkeyTimers:
             found = await self._read_partitions(again, int(self._now_ms()), limit)
             room = 0 if len(found) >= limit else PARTITIONS_AT_ONCE
             now_ms, next_ms, workers, taken = await self._take(room, limit)
-            found += await self._read_partitions(taken, now_ms, limit)
+            # A new timer makes a hint of a partition that was read just now.
+            unread = [number for number in taken if number not in self._busy]
+            found += await self._read_partitions(unread, now_ms, limit)
             if self._held:
                 # Nothing in these is due: their next instants are hints again.
                 _, next_ms, _, _ = await self._take(0, 0)
