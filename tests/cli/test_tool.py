@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import socket
 import subprocess
 import sys
 from pathlib import Path
 
+import certifi
 import pytest
 
 from tests.cli.running import answer, flowfabric
@@ -51,6 +53,41 @@ def test_plain_parameters_load_no_pydantic() -> None:
         "assert len(seen) == 1 and 'pydantic' not in sys.modules\n"
     )
     subprocess.run([sys.executable, "-c", program], check=True, capture_output=True)
+
+
+def _after_submit(arguments: list[str], result: str, before: str = "") -> str:
+    """Submit in a fresh process, and return the value of the expression `result` afterwards."""
+    program = (
+        f"import contextlib, os, sys\n{before}\n"
+        "from flowfabric.cli.root import run\n"
+        f"with contextlib.suppress(SystemExit):\n    run(['submit', 'greet', *{arguments!r}])\n"
+        f"print({result})\n"
+    )
+    done = subprocess.run([sys.executable, "-c", program], check=True, capture_output=True, text=True)
+    return done.stdout.splitlines()[-1]
+
+
+def test_submit_to_a_store_loads_no_logging_and_no_http(tmp_path: Path) -> None:
+    """A submit to SQLite imports none of the libraries that would double its time."""
+    loaded = (
+        "{'aiohttp', 'rich', 'structlog'} & set(sys.modules), 'flowfabric.backends.sqlite' in sys.modules"
+    )
+    assert _after_submit(["--store", f"sqlite:///{tmp_path}/work.db"], loaded) == "set() True"
+
+
+@pytest.mark.parametrize(
+    ("scheme", "before", "is_trusting"),
+    [("http", "", False), ("https", "", True), ("http", "import flowfabric.worker", True)],
+)
+def test_certificates_are_loaded_where_tls_may_be_used(scheme: str, before: str, is_trusting: bool) -> None:
+    """Only a command without TLS and without an app skips the certificates; the environment stays as it was."""
+    before += f"\nos.environ['SSL_CERT_FILE'] = {certifi.where()!r}"
+    context = "sys.modules['aiohttp.connector']._SSL_CONTEXT_VERIFIED"
+    result = f"{context}.cert_store_stats()['x509_ca'] > 0, os.environ['SSL_CERT_FILE']"
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        url = f"{scheme}://127.0.0.1:{refusing.getsockname()[1]}"
+        assert _after_submit(["--server", url], result, before) == f"{is_trusting} {certifi.where()}"
 
 
 def test_version_is_one_line_or_json() -> None:

@@ -6,11 +6,15 @@ Nothing here decides about work: commands build one command struct, call one ope
 
 from __future__ import annotations
 
+import atexit
+import gc
 import io
 import os
 import sys
 from collections.abc import Sequence
 from typing import Final
+
+from flowfabric import garbage
 
 INTERRUPTED: Final = 130
 """The exit status after Ctrl-C, as shells have it."""
@@ -18,22 +22,24 @@ MISUSE: Final = 2
 """The exit status without a command."""
 HELP: Final = (["-h"], ["--help"])
 OUTPUT_CLOSED: Final = 141
-"""The exit status when nobody reads on, as in `flowfabric list | head -1`: that of tools that SIGPIPE ends."""
+"""The exit status for a closed pipe, as in `flowfabric list | head -1`: that of tools that SIGPIPE ends."""
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command line and exit with its status; `arguments` default to those of the process."""
     _prepare_outputs()
-    given = [*(sys.argv[1:] if arguments is None else arguments)]
+    words = [*(sys.argv[1:] if arguments is None else arguments)]
     try:
-        if (not given or given in HELP) and "_FLOWFABRIC_COMPLETE" not in os.environ:
+        if (not words or words in HELP) and "_FLOWFABRIC_COMPLETE" not in os.environ:
             from flowfabric.cli.commands import page
 
             print(page(), flush=True)
-            raise SystemExit(0 if given else MISUSE)
+            raise SystemExit(0 if words else MISUSE)
+        if arguments is None:
+            _collect_less()
         from flowfabric.cli.root import run
 
-        run(given)
+        run(words)
     except KeyboardInterrupt:
         # It came before a command ran: nothing has begun.
         raise SystemExit(INTERRUPTED) from None
@@ -48,8 +54,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
         raise
 
 
+def _collect_less() -> None:
+    """Spare the garbage collector its passes over freshly imported modules, at the start and at the exit."""
+    gc.set_threshold(garbage.YOUNG_MAX, *gc.get_threshold()[1:])
+    atexit.register(gc.freeze)
+
+
 def _prepare_outputs() -> None:
-    """Let no command fail for want of somebody who reads it, or of a character that its reader does not have.
+    """Keep closed outputs and narrow encodings from failing a command.
 
     A process whose outputs were closed (`>&-`) gets some to write to; what an encoding lacks is written as an escape.
     """

@@ -9,7 +9,9 @@ from __future__ import annotations
 import asyncio
 import errno
 import functools
+import importlib
 import inspect
+import os
 import sys
 import typing
 from collections.abc import Awaitable, Callable, Sequence
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
 
 CONNECTION_PANEL: Final = "Where to"
 COMMON_PANEL: Final = "In common"
+CERTIFICATES_VARIABLE: Final = "SSL_CERT_FILE"
 
 QUIET_S: Final = 1.0
 """So long a command waits for a server without a word."""
@@ -116,7 +119,9 @@ class Session:
             from flowfabric.client.connecting import connect
 
             chosen = self.target
-            if not chosen.is_server:
+            if chosen.url.startswith("http://"):
+                _import_aiohttp_without_certificates()
+            elif not chosen.is_server:
                 await (target.refuse_older if creates else target.require_store)(chosen.url)
             self._client = await self._stack.enter_async_context(connect(chosen.url, token=chosen.token))
             if chosen.is_server and not self.as_json:
@@ -137,6 +142,23 @@ class Session:
     async def close(self) -> None:
         """Close the connection if there is one."""
         await self._stack.aclose()
+
+
+def _import_aiohttp_without_certificates() -> None:
+    """Keep aiohttp from parsing the system's certificates at import: a quarter of the time of a command.
+
+    A command talks only to its server. An app may use aiohttp with TLS, so nothing is skipped once an app is loaded.
+    """
+    if "flowfabric.worker" in sys.modules:
+        return
+    before = os.environ.get(CERTIFICATES_VARIABLE)
+    os.environ[CERTIFICATES_VARIABLE] = os.devnull
+    try:
+        importlib.import_module("aiohttp")
+    finally:
+        del os.environ[CERTIFICATES_VARIABLE]
+        if before is not None:
+            os.environ[CERTIFICATES_VARIABLE] = before
 
 
 Body = Callable[..., Awaitable[int | None]]

@@ -6,6 +6,9 @@ tokens and secrets are never logged, so tracebacks show no values of variables; 
 configuration finds our lines in its own standard logging, and never on its standard output.
 """
 
+# structlog loads rich and pygments, which takes longer than most commands do: it is imported with the first line.
+# ruff: noqa: PLC0415
+
 from __future__ import annotations
 
 import logging
@@ -14,8 +17,6 @@ from collections.abc import Callable, Mapping, MutableMapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Literal
-
-import structlog
 
 from flowfabric.telemetry import exception_texts
 from flowfabric.telemetry.printable import printable
@@ -33,7 +34,6 @@ LEVELS: Final[Mapping[str, int]] = {
 }
 TRACEBACK: Final = "traceback"
 """The field of a line that holds the traceback of an exception which was caught elsewhere."""
-_KEYS_AND_VALUES: Final = structlog.processors.KeyValueRenderer(key_order=["event"])
 _TALKATIVE: Final = ("asyncio", "uvicorn", "aiohttp")
 """Libraries of ours whose ordinary lines say nothing that we do not say ourselves."""
 
@@ -43,13 +43,15 @@ def configure(level: Level = "info", style: Format = "auto", *, first: Processor
 
     Lines by the standard library's logging come out in the same form. `first` sees each line of ours before that.
     """
+    import structlog
+
     as_text = style == "text" or (style == "auto" and sys.stderr.isatty())
     shared: list[Any] = [
         structlog.contextvars.merge_contextvars,
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
         structlog.processors.format_exc_info,
-        _as_told,
+        _without_exception_texts,
     ]
     renderer: Any
     if as_text:
@@ -116,14 +118,16 @@ class _Logger:
         return _Logger(self._name, {**self._values, **values}, is_ours=self._is_ours)
 
     def __getattr__(self, method: str) -> Any:
+        import structlog
+
         if structlog.is_configured():
             found = getattr(structlog.get_logger(origin=self._name, **self._values), method)
         else:
             found = getattr(_standard(self._name).bind(**self._values), method)
-        return partial(_say, self._name, found) if self._is_ours and callable(found) else found
+        return partial(_write_line, self._name, found) if self._is_ours and callable(found) else found
 
 
-def _say(name: str, method: Callable[..., Any], /, *arguments: Any, **values: Any) -> Any:
+def _write_line(name: str, method: Callable[..., Any], /, *arguments: Any, **values: Any) -> Any:
     """Log a line; where the program's own logging fails to, that must not end the work it tells of."""
     try:
         return method(*arguments, **values)
@@ -134,6 +138,8 @@ def _say(name: str, method: Callable[..., Any], /, *arguments: Any, **values: An
 
 
 def _standard(name: str) -> Any:
+    import structlog
+
     return structlog.wrap_logger(
         logging.getLogger(name),
         wrapper_class=structlog.stdlib.BoundLogger,
@@ -141,13 +147,13 @@ def _standard(name: str) -> Any:
             structlog.stdlib.filter_by_level,
             structlog.contextvars.merge_contextvars,
             structlog.processors.format_exc_info,
-            _as_told,
+            _without_exception_texts,
             _as_message,
         ],
     )
 
 
-def _as_told(_logger: Any, _method: str, event: Any) -> Any:
+def _without_exception_texts(_logger: Any, _method: str, event: Any) -> Any:
     """Leave out what exceptions say, where that is wanted."""
     if exception_texts.are_told():
         return event
@@ -172,8 +178,10 @@ def _for_people(_logger: Any, _method: str, event: Any) -> Any:
 
 def _as_message(logger: Any, method: str, event: Any) -> str:
     """Render an event for the standard library's logging: one line, and below it the traceback if it has one."""
+    from structlog.processors import KeyValueRenderer
+
     lines = [printable(event.pop(name).rstrip()) for name in (TRACEBACK, "exception") if name in event]
-    return "\n".join([str(_KEYS_AND_VALUES(logger, method, event)), *lines])
+    return "\n".join([str(KeyValueRenderer(key_order=["event"])(logger, method, event)), *lines])
 
 
 def _add_origin(_logger: Any, _method: str, event: Any) -> Any:
