@@ -48,3 +48,14 @@ LEFT JOIN LATERAL (
 ) v ON true
 WHERE e.partition = $1 AND e.id = $2
 ORDER BY v.n
+
+-- name: reroute
+-- Move a run to another route under its lease: no index by route has it then. A full lane has no id for the route.
+WITH target AS MATERIALIZED (
+    SELECT ff._route($4, $5, $6, $7, $8, ff.now_ms()) AS id
+), moved AS (
+    UPDATE ff.execution e SET route_id = t.id, route = $6 FROM target t
+    WHERE e.partition = $1 AND e.id = $2 AND e.vector = @LEASED@ AND e.lease_id = $3 AND t.id IS NOT NULL
+    RETURNING e.seq
+)
+UPDATE ff.definition d SET document = $9 FROM moved m WHERE d.seq = m.seq RETURNING d.seq;
