@@ -29,6 +29,7 @@ SCENARIOS: Final = {
     "worker": "bench.sdk:worker_drain",
     "http_workers": "bench.sdk:http_worker_drain",
     "http_worker": "bench.sdk:http_worker",
+    "steady": "bench.steady:steady",
     "http_create": "bench.load:http_create",
     "memory": "bench.load:memory",
     "room": "bench.room:room",

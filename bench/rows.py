@@ -94,6 +94,10 @@ def _whole_way(figures: Figures) -> str:
     return f"{rate(figures)} · to start {_wake(figures)}"
 
 
+def _steady(figures: Figures) -> str:
+    return f"{rate(figures)} · submitter {figures['client_us']:.0f} us · to result {_wake(figures)}"
+
+
 def _burst(figures: Figures) -> str:
     return f"{_wake(figures)} · {figures['stranded']:.0f} stranded · {figures['commands_per_task']:.1f} commands a task"
 
@@ -242,6 +246,12 @@ def _throughput(*, quick: bool) -> list[Row]:
             {**drain, "tasks": tasks // 5, "steps": 3}, rate, ALL, group="worker"),
         Row("http_workers", "the same through a server and HTTP workers", "http_workers", {**drain, "workers": 2},
             rate, {SQLITE: "", VALKEY: ">= 3,000/s", POSTGRES: ""}),
+        *(
+            Row(f"steady_{steps}", f"a million runs an hour through a server, {steps} steps each", "steady",
+                {"per_s": 280, "seconds": 2 if quick else 15, "steps": steps}, _steady,
+                dict.fromkeys((SQLITE, VALKEY, POSTGRES), "280/s"), once=True)
+            for steps in (0, 3)
+        ),
         Row("create_many", "create_many", "create_many", {"tasks": tasks, "size": 4096}, rate,
             {SQLITE: ">= 15,000/s", VALKEY: ">= 30,000/s", CLUSTER: "", POSTGRES: ">= 15,000/s"}),
         Row("create", "create, 64 callers", "create_single", {"tasks": tasks, "callers": 64, "size": 4096}, rate,

@@ -10,83 +10,22 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
 from bench.measure import process_cpu_s
-from bench.stores import POSTGRES, SQLITE, VALKEY, Place
+from bench.peers.entrants import System
+from bench.stores import Place
 
 SYSTEMS: Final = Path(__file__).with_name("systems")
 LINE: Final = 32
 """Bytes of a mark; see `systems/marks.py`."""
 GIVES_UP_S: Final = 60.0
-IN_FLIGHT: Final = 16
-DURABLE: Final = ("steps", "signal", "calls")
-
-
-@dataclass(frozen=True)
-class System:
-    """One system as it is measured."""
-
-    name: str
-    store: str
-    module: str
-    worker: tuple[str, ...]
-    """Its command, in the environment of the system."""
-    keeps: str
-    """What it stores, and when a message comes back after a dead worker."""
-    prepare: tuple[tuple[str, ...], ...] = ()
-    """Commands that make its tables."""
-    environment: Mapping[str, str] = field(default_factory=dict)
-    durable: tuple[str, ...] = ()
-    """The rows of durable work that it has: steps, signal, calls."""
-
-
-def _ours(store: str, in_flight: int = IN_FLIGHT) -> System:
-    worker = ("flowfabric", "worker", "flowfabric_tasks.py", "--store", "$URL", "--log-level", "error")
-    return System(
-        f"FlowFabric, {store}" + (f", {in_flight} in flight" if in_flight != IN_FLIGHT else ""),
-        store,
-        "flowfabric_tasks",
-        (*worker, "--lease-ttl", "10s", "--concurrency", str(in_flight)),
-        "runs, results, attempts; after 10 s",
-        durable=DURABLE if in_flight == IN_FLIGHT else (),
-    )
-
-
-ALL: Final = (
-    _ours(VALKEY),
-    System("Dramatiq", VALKEY, "dramatiq_tasks", ("dramatiq", "dramatiq_tasks", "-p", "2", "-t", "8"),
-           "messages; after 10 s"),
-    System("Taskiq", VALKEY, "taskiq_tasks",
-           ("taskiq", "worker", "taskiq_tasks:broker", "--workers", "2", "--max-async-tasks", "8",
-            "--log-level", "ERROR"),
-           "messages, results; after 10 s"),
-    System("Celery", VALKEY, "celery_tasks",
-           ("celery", "-A", "celery_tasks", "worker", "-c", "16", "-l", "error", "--without-gossip",
-            "--without-mingle"),
-           "messages, results; after an hour by default"),
-    _ours(POSTGRES),
-    _ours(POSTGRES, 100),
-    System("PgQueuer", POSTGRES, "pgqueuer_tasks", ("python", "pgqueuer_tasks.py", "8", "16"),
-           "jobs; after 10 s"),
-    System("PgQueuer, 100 in flight", POSTGRES, "pgqueuer_tasks", ("python", "pgqueuer_tasks.py", "100", "200"),
-           "jobs; after 10 s"),
-    System("Procrastinate", POSTGRES, "procrastinate_tasks",
-           ("procrastinate", "--app", "procrastinate_tasks.app", "worker", "--concurrency", "16"),
-           "jobs; by a task of one's own"),
-    System("absurd", POSTGRES, "absurd_tasks", ("python", "absurd_tasks.py"), "tasks, steps, events",
-           prepare=(("absurdctl", "init", "-d", "$URL"), ("absurdctl", "create-queue", "-d", "$URL", "default")),
-           durable=("steps", "signal")),
-    System("DBOS", POSTGRES, "dbos_tasks", ("python", "dbos_tasks.py"), "workflows, steps; after a restart",
-           prepare=(("dbos", "migrate", "-s", "$URL"),), durable=DURABLE),
-    _ours(SQLITE),
-    System("Huey", SQLITE, "huey_tasks", ("huey_consumer", "huey_tasks.huey", "-k", "thread", "-w", "16", "-q"),
-           "messages, results; a dead worker's are lost"),
-)  # fmt: skip
+"""A measurement ends when no task has run for this long."""
+DEAD_S: Final = 12.0
+"""Time between a kill and the next worker: every system is set to give up a worker after 10 s."""
 
 
 class Running:
@@ -112,10 +51,10 @@ class Running:
             self._call(*command)
         self.client("fill", 0)
 
-    def client(self, what: str, count: int) -> dict[str, Any]:
+    def client(self, row: str, count: int) -> dict[str, Any]:
         """Have the client do its part."""
         return json.loads(
-            self._call("python", "client.py", self._system.module, what, str(count)).splitlines()[-1]
+            self._call("python", "client.py", self._system.module, row, str(count)).splitlines()[-1]
         )
 
     def _call(self, program: str, *words: str) -> str:
@@ -145,7 +84,7 @@ class Running:
             self._worker = None
 
     def marked(self) -> int:
-        """Count what tasks have marked."""
+        """Count the marks of tasks."""
         return sum(path.stat().st_size for path in self._folder.glob("*.marks")) // LINE
 
     def keys(self) -> Counter[str]:
@@ -153,10 +92,10 @@ class Running:
         lines = (line for path in self._folder.glob("*.marks") for line in path.read_text().splitlines())
         return Counter(line.split()[0] for line in lines)
 
-    def until(self, count: int) -> bool:
-        """Wait until so many marks are there, or nothing more comes."""
+    def until(self, count: int, *, distinct: bool = False) -> bool:
+        """Wait until so many marks are there, or nothing more comes. With `distinct`, a repetition does not count."""
         last, moved = -1, time.monotonic()
-        while (now := self.marked()) < count:
+        while (now := len(self.keys()) if distinct else self.marked()) < count:
             if now != last:
                 last, moved = now, time.monotonic()
             if time.monotonic() - moved > GIVES_UP_S:
@@ -189,36 +128,39 @@ def running(system: System, where: Place, peers: Path, **environment: str) -> It
 
 
 def drain(found: Running, count: int) -> dict[str, Any]:
-    """Submit tasks, then run them all; what the first tenth takes is not counted."""
+    """Submit tasks, then run them all; the first tenth is not counted."""
     filled = found.client("fill", count)
     found.start()
     if not found.until(count // 10):
         raise RuntimeError("no task has run")
     began, first, (worker, store) = time.perf_counter(), found.marked(), found.cpu_s()
-    is_whole = found.until(count)
+    if not found.until(count):
+        raise RuntimeError(f"{count - found.marked()} tasks have not run")
     took_s, done, (worker_end, store_end) = time.perf_counter() - began, found.marked() - first, found.cpu_s()
     return {
         "per_s": done / took_s,
         "worker_us": (worker_end - worker) / done * 1e6,
         "store_us": (store_end - store) / done * 1e6,
-        "lost": 0 if is_whole else count - found.marked(),
+        "cpu_us": (worker_end - worker + store_end - store) / done * 1e6,
         **filled,
     }
 
 
-def idle(found: Running, what: str, count: int) -> dict[str, Any]:
+def idle(found: Running, row: str, count: int) -> dict[str, Any]:
     """Measure the times of an idle system."""
     found.start()
-    return found.client(what, count)
+    return found.client(row, count)
 
 
 def killed(found: Running, count: int) -> dict[str, Any]:
-    """Kill the worker in the middle of its tasks, start another one, and count what is lost and what ran twice."""
+    """Kill the worker in the middle of its tasks, start another one, and count missing and repeated tasks."""
     found.client("fill", count)
     found.start()
     found.until(count // 4)
     found.stop()
+    time.sleep(DEAD_S)  # sleeps: the dead worker's claims run out
     found.start()
-    found.until(count)
+    found.until(count, distinct=True)
+    time.sleep(1)  # sleeps: repetitions may come last
     keys = found.keys()
-    return {"lost": count - len(keys), "twice": sum(times > 1 for times in keys.values())}
+    return {"missing": count - len(keys), "twice": sum(times > 1 for times in keys.values())}

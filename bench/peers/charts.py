@@ -4,42 +4,59 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from html import escape
+from itertools import groupby
 from pathlib import Path
 from typing import Final
 
-ROWS: Final = {
-    "drain": ("Tasks a second, 16 in flight unless said", "per_s", "tasks-a-second.svg"),
-    "start": ("Milliseconds from submit to start, idle system", "p50_ms", "submit-to-start.svg"),
-}
-WIDTH, NAMES, BAR, GAP, TOP = 720, 230, 18, 8, 40
+from bench.peers.entrants import STORES, System
+
+CHARTS: Final = {
+    "tasks-a-second.svg": ("drain", "per_s", "Tasks a second: more is better"),
+    "processor-time.svg": ("drain", "cpu_us", "Processor microseconds a task, worker and store: less is better"),
+    "submit-to-start.svg": ("start", "p50_ms", "Milliseconds from submit to start: less is better"),
+    "step.svg": ("steps", "p50_ms", "Milliseconds a step: less is better"),
+    "signal.svg": ("signal", "p50_ms", "Milliseconds from a signal until the run goes on: less is better"),
+    "workflow.svg": ("calls", "p50_ms", "Milliseconds for a run that calls ten tasks at once: less is better"),
+}  # fmt: skip
+WIDTH, NAMES, BAR, LINE = 720, 230, 16, 22
 STYLE: Final = (
-    "text{font:13px system-ui,sans-serif;fill:#1f2933}.title{font-weight:600}rect{fill:#9aa5b1}.ours{fill:#2563eb}"
-    "@media(prefers-color-scheme:dark){text{fill:#e4e7eb}rect{fill:#7b8794}.ours{fill:#60a5fa}}"
+    "text{font:13px system-ui,sans-serif;fill:#1f2933}.title{font-weight:600}.store{fill:#52606d;font-style:italic}"
+    "rect{fill:#9aa5b1}.ours{fill:#2563eb}"
+    "@media(prefers-color-scheme:dark){text{fill:#e4e7eb}.store{fill:#9aa5b1}rect{fill:#7b8794}.ours{fill:#60a5fa}}"
 )
 
 
-def write(medians: Mapping[str, Mapping[str, Mapping[str, float]]], folder: Path) -> None:
-    """Write one picture for each row that was measured."""
-    for what, (title, key, name) in ROWS.items():
-        values = {system: figures[key] for system, figures in medians.get(what, {}).items()}
-        if values:
-            (folder / name).write_text(draw(title, values), encoding="utf-8")
+def write(medians: Mapping[str, Mapping[System, Mapping[str, float]]], folder: Path) -> None:
+    """Write the pictures of the rows that were measured."""
+    folder.mkdir(parents=True, exist_ok=True)
+    for name, (row, key, title) in CHARTS.items():
+        if row in medians:
+            values = {system: figures[key] for system, figures in medians[row].items()}
+            (folder / name).write_text(_draw(title, values), encoding="utf-8")
 
 
-def draw(title: str, values: Mapping[str, float]) -> str:
-    """Draw one bar for each value, in the order given."""
-    most, room = max(values.values()), WIDTH - NAMES - 70
-    parts = [f'<text class="title" x="0" y="18">{escape(title)}</text>']
-    for number, (name, value) in enumerate(values.items()):
-        y, width = TOP + number * (BAR + GAP), max(1.0, value / most * room)
-        kind = ' class="ours"' if name.startswith("FlowFabric") else ""
-        parts += [
-            f'<text x="{NAMES - 8}" y="{y + 14}" text-anchor="end">{escape(name)}</text>',
-            f'<rect{kind} x="{NAMES}" y="{y}" width="{width:.1f}" height="{BAR}" rx="2"/>',
-            f'<text x="{NAMES + width + 6:.1f}" y="{y + 14}">{value:,.{0 if value >= 100 else 1}f}</text>',
-        ]
-    height = TOP + len(values) * (BAR + GAP)
+def number(value: float) -> str:
+    """Write a figure with a decimal only where it is small."""
+    return f"{value:,.0f}" if value >= 100 or value == int(value) else f"{value:.1f}"
+
+
+def _draw(title: str, values: Mapping[System, float]) -> str:
+    """Draw one bar for each system, under the name of its store."""
+    scale = (WIDTH - NAMES - 70) / max(values.values())
+    parts, y = [f'<text class="title" x="0" y="16">{escape(title)}</text>'], LINE
+    for store, systems in groupby(values, lambda system: system.store):
+        parts.append(f'<text class="store" x="{NAMES}" y="{y + 22}">{escape(STORES[store])}</text>')
+        y += LINE + 8
+        for system in systems:
+            width = max(1.0, values[system] * scale)
+            kind = ' class="ours"' if system.name.startswith("FlowFabric") else ""
+            parts += [
+                f'<text x="{NAMES - 8}" y="{y + 13}" text-anchor="end">{escape(system.name)}</text>',
+                f'<rect{kind} x="{NAMES}" y="{y}" width="{width:.1f}" height="{BAR}" rx="2"/>',
+                f'<text x="{NAMES + width + 6:.1f}" y="{y + 13}">{number(values[system])}</text>',
+            ]
+            y += LINE
     return (
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" role="img" '
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {y}" width="{WIDTH}" role="img" '
         f'aria-label="{escape(title)}"><style>{STYLE}</style>{"".join(parts)}</svg>\n'
     )

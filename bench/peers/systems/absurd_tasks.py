@@ -56,4 +56,4 @@ class Client:
 
 
 if __name__ == "__main__":
-    asyncio.run(app.start_worker(concurrency=16, poll_interval=0.01))
+    asyncio.run(app.start_worker(concurrency=16, claim_timeout=10, poll_interval=0.01))

@@ -11,7 +11,7 @@ from flowfabric import App, Context
 app = App("peers")
 
 
-@app.task
+@app.task(timeout=os.environ.get("PEERS_TIMEOUT"))
 async def noop(text: str) -> None:
     await asyncio.sleep(HOLD_S)
     mark(text)

@@ -17,6 +17,15 @@ async def noop(text: str) -> None:
     mark(text)
 
 
+if HOLD_S:  # tasks of a dead worker come back only by a task of the application
+
+    @app.periodic(cron="* * * * * */5")
+    @app.task(name="retry_stalled", queueing_lock="retry_stalled")
+    async def retry_stalled(timestamp: int) -> None:
+        for job in await app.job_manager.get_stalled_jobs(seconds_since_heartbeat=10):
+            await app.job_manager.retry_job(job)
+
+
 class Client:
     """Submits."""
 
