@@ -10,7 +10,7 @@ import asyncio
 import time
 from typing import Any, Final
 
-from flowfabric.backends.postgres.record import execution_id_of, loaded, row_of
+from flowfabric.backends.postgres.record import execution_id_of, loaded
 from flowfabric.backends.postgres.store import Store
 from flowfabric.backends.postgres.wakes import Wakes
 from flowfabric.contract import limits
@@ -118,5 +118,5 @@ def _change(row: Any) -> Change:
         row["change_name"],
         row["change_at_ms"],
         execution_id_of(row["change_partition"], row["change_id"]),
-        info(loaded(row_of(row), row["document"])) if row["document"] is not None else None,
+        info(loaded(row)) if row["document"] is not None else None,
     )

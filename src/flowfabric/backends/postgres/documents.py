@@ -10,7 +10,8 @@ from typing import Any, Final
 
 import msgspec
 
-from flowfabric.backends.postgres.record import Named, place_of
+from flowfabric.backends.columns import Named
+from flowfabric.backends.postgres.record import place_of
 from flowfabric.backends.postgres.store import Store
 from flowfabric.contract.documents import DocumentKey, DocumentKind, Wanted
 from flowfabric.contract.ids import ExecutionId

@@ -15,14 +15,13 @@ from typing import Any, Final
 import msgspec
 
 from flowfabric.backends.postgres.calling import Calls
-from flowfabric.backends.postgres.record import execution_id_of, loaded, row_of
+from flowfabric.backends.postgres.record import execution_id_of, loaded
 from flowfabric.backends.postgres.store import Store
 from flowfabric.contract import limits, projections
 from flowfabric.contract.errors import InvalidInput
 from flowfabric.contract.execution import (
     ExecutionCount,
     ExecutionCounts,
-    ExecutionInfo,
     ExecutionList,
     ExecutionPage,
 )
@@ -93,7 +92,8 @@ class Listing:
         if len(found) > command.limit:
             rest = page[-1]["seq"]
         return ExecutionPage(
-            executions=tuple(_info(row) for row in page), next_cursor=str(rest) if rest is not None else None
+            executions=tuple(projections.info(loaded(row)) for row in page),
+            next_cursor=str(rest) if rest is not None else None,
         )
 
     async def count(self, command: ExecutionCount) -> ExecutionCounts:
@@ -177,10 +177,6 @@ def _rest(command: ExecutionList, row: Any, looked_at: int) -> int | None:
     from_ms = command.created_from_ms
     is_over = from_ms is not None and row["lowest_ms"] is not None and row["lowest_ms"] < from_ms - SLACK_MS
     return None if is_over else int(row["lowest"])
-
-
-def _info(row: Any) -> ExecutionInfo:
-    return projections.info(loaded(row_of(row), row["document"]))
 
 
 def _is_filtered(command: ExecutionList, way: str) -> bool:

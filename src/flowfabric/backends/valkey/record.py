@@ -12,7 +12,9 @@ from collections.abc import Sequence
 from typing import Any, Final, TypeVar
 
 import msgspec
+from msgspec.structs import asdict
 
+from flowfabric.backends import columns
 from flowfabric.backends.definitions import decode_definition
 from flowfabric.backends.vectors import VECTORS
 from flowfabric.contract.attempt import AttemptRecord, Failure
@@ -25,7 +27,7 @@ from flowfabric.contract.execution import (
     ReplayRecord,
 )
 from flowfabric.contract.ids import AttemptId, ClaimId, FlowId, LeaseId, WorkerId, WorkerInstance
-from flowfabric.contract.lease import GrantRecord, LeaseEvent, LeaseRecord
+from flowfabric.contract.lease import GrantRecord, LeaseEvent
 from flowfabric.contract.policies import ExponentialBackoff, FixedBackoff
 from flowfabric.contract.states import (
     AttemptRecordState,
@@ -51,7 +53,7 @@ RELATED: Final = 3
 
 
 class Packed(msgspec.Struct, array_like=True, kw_only=True):
-    """What changes (`v`). `worker_*` are those of the latest attempt and of its lease; no lease: `lease_id` is None.
+    """Values that change (`v`). `worker_*` belong to the latest attempt and its lease; no lease: no `lease_id`.
 
     The fields from `RARE_FROM` on are stored only when one of them is set, and those from `RELATED_FROM` on only when
     one of these is; `form` says so. The fields are in the order in which the usual way of an execution can keep whole
@@ -128,7 +130,7 @@ COUNTERS: Final = ("retry_count", "reclaim_count", "replay_count")
 
 
 class Static(msgspec.Struct, array_like=True, kw_only=True):
-    """What functions need of the definition (`d`), but for its digest (`h`).
+    """The part of the definition that functions read (`d`), but for its digest (`h`).
 
     Executions that are made alike have the same one, which functions read once.
     """
@@ -351,85 +353,31 @@ def failure_of(data: bytes | None) -> Failure | None:
     return Failure(failure_class=found.failure_class, category=found.category, message=found.message)
 
 
-def attempt_of(packed: Packed | PackedAttempt, failure: bytes | None) -> AttemptRecord | None:
-    """Return the latest attempt of an execution, or a superseded one."""
-    if packed.attempt_id is None:
-        return None
-    return AttemptRecord(
-        attempt_id=packed.attempt_id,
-        attempt_index=packed.attempt_index or 0,
-        attempt_type=packed.attempt_type or AttemptType.INITIAL,
-        state=packed.attempt_state or AttemptRecordState.STARTED,
-        started_at_ms=packed.attempt_started_at_ms or 0,
-        worker_id=packed.worker_id or WorkerId(""),
-        worker_instance=packed.worker_instance or WorkerInstance(""),
-        lease_epoch=packed.attempt_epoch or 0,
-        timeout_at_ms=packed.timeout_at_ms,
-        previous_attempt_index=packed.previous_attempt_index,
-        ended_at_ms=packed.attempt_ended_at_ms,
-        failure=failure_of(failure),
-        stream_closed_at_ms=packed.stream_closed_at_ms,
-        stream_closed_reason=packed.stream_closed_reason,
-    )
+def attempt_of(packed: Packed, failure: bytes | None) -> AttemptRecord | None:
+    """Return the latest attempt of a run."""
+    return columns.attempt_of(asdict(packed), failure_of(failure)) if packed.attempt_id is not None else None
 
 
 def superseded_of(data: bytes, failure: bytes | None) -> AttemptRecord:
     """Decode a superseded attempt (`a<i>`, `z<i>`)."""
-    attempt = attempt_of(unpack(data, PackedAttempt), failure)
-    if attempt is None:
-        raise Corrupt("a superseded attempt has no id")
-    return attempt
-
-
-def lease_of(packed: Packed) -> LeaseRecord | None:
-    """Return the lease an execution is or was last held under, unless it was given back."""
-    if packed.lease_id is None:
-        return None
-    return LeaseRecord(
-        lease_id=packed.lease_id,
-        lease_epoch=packed.lease_epoch,
-        worker_id=packed.worker_id or WorkerId(""),
-        worker_instance=packed.worker_instance or WorkerInstance(""),
-        claim_id=packed.claim_id,
-        acquired_at_ms=packed.acquired_at_ms or 0,
-        renewed_at_ms=packed.renewed_at_ms,
-        ttl_ms=packed.ttl_ms or 0,
-        expires_at_ms=packed.expires_at_ms or 0,
-        lost_at_ms=packed.lost_at_ms,
-        lost_reason=packed.lost_reason,
-    )
+    return columns.attempt_of(asdict(unpack(data, PackedAttempt)), failure_of(failure))
 
 
 def event_of(event_id: int, data: bytes) -> LeaseEvent:
     """Decode an entry of the lease history."""
     packed = unpack(data, PackedEvent)
-    return LeaseEvent(event_id=event_id, **msgspec.structs.asdict(packed))
-
-
-def _replays_of(data: bytes) -> tuple[ReplayRecord, ...]:
-    return tuple(
-        ReplayRecord(
-            replayed_at_ms=replay.replayed_at_ms,
-            outcome=replay.outcome,
-            completed_at_ms=replay.completed_at_ms,
-            last_attempt_index=replay.last_attempt_index,
-            actor=replay.actor,
-        )
-        for replay in _REPLAYS.decode(data)
-    )
+    return LeaseEvent(event_id=event_id, **asdict(packed))
 
 
 def stream_of(data: bytes | None, document: bytes | None = None) -> StreamRecord | None:
     """Decode the record of an attempt's stream (`s<i>`, `y<i>`); None when nothing was ever appended."""
     if not data:
         return None
-    return StreamRecord(
-        **msgspec.structs.asdict(unpack(data, PackedStream)), document=msgspec.Raw(document or b"{}")
-    )
+    return StreamRecord(**asdict(unpack(data, PackedStream)), document=msgspec.Raw(document or b"{}"))
 
 
 def is_leased(packed: Packed) -> bool:
-    """Say whether somebody holds the lease, as far as is recorded."""
+    """Say whether the lease is held, as far as is recorded."""
     return VECTORS[packed.vector].ownership_state is OwnershipState.LEASED
 
 
@@ -437,45 +385,19 @@ def record_of(packed: Packed, fields: Sequence[bytes | None]) -> ExecutionRecord
     """Build the contract's record; `fields` are those of `FIELDS` from `t` on."""
     tags, failure, attempt_failure, cancel, progress, replays, grant, detail = fields
     cancelled = unpack(cancel, PackedCancel) if cancel else None
-    said = unpack(progress, PackedProgress) if progress else None
-    given = unpack(grant, PackedGrant) if grant and packed.grant_expires_at_ms is not None else None
-    return ExecutionRecord(
-        state=VECTORS[packed.vector],
-        priority=packed.priority,
+    has_grant = packed.grant_expires_at_ms is not None
+    return columns.record_of(
+        asdict(packed),
+        failure_of(attempt_failure),
         tags=decode_tags(tags),
         blocking_detail=detail.decode() if detail else "",
-        eligible_since_ms=packed.eligible_since_ms,
-        not_before_ms=packed.not_before_ms,
-        deadline_at_ms=packed.deadline_at_ms,
-        run_started_at_ms=packed.run_started_at_ms,
-        lease=lease_of(packed),
-        lease_epoch=packed.lease_epoch,
-        reclaim_at_ms=packed.reclaim_at_ms,
-        reclaim_ready=bool(packed.reclaim_ready),
-        reclaim_exempt=bool(packed.reclaim_exempt),
-        attempt=attempt_of(packed, attempt_failure),
-        total_attempt_count=packed.total_attempt_count,
-        retry_count=packed.retry_count,
-        reclaim_count=packed.reclaim_count,
-        replay_count=packed.replay_count,
-        grant=GrantRecord(**msgspec.structs.asdict(given)) if given is not None else None,
-        started_at_ms=packed.started_at_ms,
-        completed_at_ms=packed.completed_at_ms,
-        last_mutation_at_ms=packed.last_mutation_at_ms,
-        progress=Progress(percent=said.percent, message=said.message, at_ms=said.at_ms) if said else None,
+        grant=GrantRecord(**asdict(unpack(grant, PackedGrant))) if grant and has_grant else None,
+        progress=Progress(**asdict(unpack(progress, PackedProgress))) if progress else None,
         failure=failure_of(failure),
         cancel_reason=cancelled.reason if cancelled is not None else None,
         cancelled_by=cancelled.cancelled_by if cancelled is not None else None,
         has_result=packed.result is not None,
-        frames_trim_at_ms=packed.frames_trim_at_ms,
-        stream_due_at_ms=packed.stream_due_at_ms,
-        retention_due_at_ms=packed.retention_due_at_ms,
-        history_count=packed.history_count,
-        replays=_replays_of(replays) if replays else (),
-        flow_id=packed.flow_id,
-        is_related=bool(packed.is_related),
-        is_last_lease=bool(packed.is_last_lease),
-        settle_at_ms=packed.settle_at_ms,
+        replays=tuple(ReplayRecord(**asdict(each)) for each in _REPLAYS.decode(replays)) if replays else (),
     )
 
 
