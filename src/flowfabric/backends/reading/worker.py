@@ -1,4 +1,4 @@
-"""Reads of the worker registry, and the form in which several stores keep what a worker can run."""
+"""Reads of the worker registry, and the form in which several stores keep a worker's queues and tasks."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from flowfabric.contract.worker import (
     WorkerRegister,
     info,
 )
+from flowfabric.virtual_time import loop_time
 
 Load = Callable[[Namespace, str, int], Awaitable[tuple[Sequence[tuple[WorkerRecord, int]], int]]]
 """Loads instances of a namespace after a name, at most so many, with how many leases each holds; and the time."""
@@ -30,14 +31,15 @@ class WorkerReads:
     def __init__(
         self, load: Load, wakeups: Wakeups, begin: Callable[[], Awaitable[Any]] | None = None
     ) -> None:
-        """`begin` returns when the store hears of what other processes tell, or cannot."""
+        """`begin` returns once the store is subscribed to other processes' news, or cannot be."""
         self._load = load
         self._wakeups = wakeups
         self._begin = begin
 
     async def listen(self, command: WorkerListen) -> LeasesLost:
-        """Return what an instance has lost lately, or as soon as it loses something."""
+        """Return the leases that an instance has lost lately, or wait for the next."""
         command.check()
+        until = loop_time() + command.wait_ms / 1_000
         if self._begin is not None:
             await self._begin()
         lost_leases, worker = self._wakeups.lost_leases, (command.namespace, command.worker_instance)
@@ -45,8 +47,11 @@ class WorkerReads:
         lost_leases.add(*worker, waiter)
         try:
             found = lost_leases.take(*worker)
-            if not found and command.wait_ms:
-                await waiter.wait(command.wait_ms / 1_000)
+            is_woken = command.wait_ms > 0
+            # A store wakes all waiters when it may have missed news: SQLite each second, while other processes write.
+            while is_woken and not found:
+                is_woken = await waiter.wait(until - loop_time())
+                waiter.rest()
                 self._wakeups.refuse_closed()
                 found = lost_leases.take(*worker)
         finally:
