@@ -35,7 +35,7 @@ IMAGE_EXTRAS := buckets otel postgres sentry sso valkey
 LOCK_FLAGS := --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url \
 	--no-emit-find-links --no-header --no-annotate $(UPGRADE)
 
-.PHONY: help venv demo test lowest matrix planted check fmt weaknesses bench bench-peers faults docs lock clean
+.PHONY: help venv demo test lowest matrix planted simulate check fmt weaknesses bench bench-peers faults docs lock clean
 
 help: ## Print this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' Makefile
@@ -45,7 +45,7 @@ help: ## Print this list
 	@echo '  TESTS=tests/cli     what test runs (default: all)'
 	@echo '  FLOWFABRIC_VALKEY_SERVER=/path/to/valkey-server   for the demo and the tests (default: on the PATH, else a wheel)'
 	@echo '  FLOWFABRIC_POSTGRES_BIN=/path/to/bin              for the same (default: on the PATH, else Debian, else a wheel)'
-	@echo '  ARGS="..."          passed on to demo, test and bench'
+	@echo '  ARGS="..."          passed on to demo, test, bench and simulate'
 
 venv: $(VENV)/.dev ## Make .venv with everything for development
 
@@ -98,6 +98,9 @@ matrix: $(VENV)/.dev ## Run every case of the conformance suite on every store
 
 planted: $(VENV)/.dev ## Plant faults and see whether the tests notice (ARGS="--count 15 --area lua")
 	$(PY) -m tests.planted $(ARGS)
+
+simulate: $(VENV)/.dev ## Simulate a cluster with faults, by seeds (ARGS="--hours 1000"; "--help" shows the options)
+	$(PY) -m tests.simulator $(ARGS)
 
 docs: $(VENV)/.dev ## Generate the reference pages
 	$(PY) docs/generate.py

@@ -1,1 +1,1 @@
-"""The whole system in one thread, by virtual time: workers that die, calls that get lost, and a judge."""
+"""Servers, workers and clients on one virtual clock, with faults drawn from a seed: see docs/simulator.md."""

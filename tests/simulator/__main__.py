@@ -1,15 +1,18 @@
-"""Simulate many seeds: `python -m tests.simulator FIRST LAST`. The exit status is 1 if anything was wrong."""
+"""Start the simulator in an interpreter whose hashes, settings, clocks and randomness are the same each time."""
 
 from __future__ import annotations
 
+import os
 import sys
 
-from tests.simulator.judging import simulate
+from tests.simulator import loop
 
-first, last = map(int, sys.argv[1:])
-failed = False
-for seed in range(first, last + 1):
-    wrong = simulate(seed)
-    failed = failed or bool(wrong)
-    print(f"seed {seed}: {'; '.join(wrong) or 'ok'}", flush=True)
-sys.exit(failed)
+FIXED = {"PYTHONHASHSEED": "0", "FF_WAITPOINT_HMAC_SECRET": "0123456789abcdef" * 4}
+
+if not FIXED.items() <= os.environ.items():
+    os.execve(sys.executable, [sys.executable, "-m", "tests.simulator", *sys.argv[1:]], os.environ | FIXED)
+loop.take_over()
+
+from tests.simulator.command import main  # noqa: E402 -- the product must find the clocks replaced
+
+sys.exit(main())

@@ -1,47 +1,170 @@
-"""Faults of ours on the way to the store, each as if the product had it: the judge has to find them."""
+"""The faults that a scenario can cause. Each is a function of the cluster, a source of chance and a duration."""
 
 from __future__ import annotations
 
+import contextlib
+import random
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
-import msgspec
+from tests.simulator.cluster import Cluster
+from tests.simulator.history import Fault, History
+from tests.simulator.loop import Loop, Process, now, pause
 
-from flowfabric.contract.step import StepsStore, StepsStored
-from tests.simulator.world import Line, World
-
-
-def no_fences(world: World, command: Any) -> Any:
-    """Whoever has lost a lease may go on writing, as if it were the one who has it."""
-    if getattr(command, "fence", None) is None:
-        return command
-    return msgspec.structs.replace(command, fence=world.leases[command.execution_id].fence)
+OUTAGE_MAX_S = 8
 
 
-def no_idempotency(_: World, command: Any) -> Any:
-    """What is submitted once more is created once more."""
-    return (
-        msgspec.structs.replace(command, idempotency_key=None)
-        if hasattr(command, "idempotency_key")
-        else command
-    )
+def _any(chance: random.Random, processes: dict[int, Any]) -> Any:
+    return processes[chance.randrange(len(processes))]
 
 
-def forgotten_steps(world: World, command: Any) -> Any:
-    """One result of a step in ten is not stored, and the handler goes on as if it were."""
-    if isinstance(command, StepsStore) and command.steps and world.chance.random() < 0.1:
-        return StepsStored(steps=len(command.steps))
-    return command
+async def _set_for(seconds: float, target: object, **values: object) -> None:
+    """Change attributes for a while. Of faults that overlap, the first one to end ends all."""
+    usual = vars(target).setdefault("usual", {})
+    for name, value in values.items():
+        usual.setdefault(name, getattr(target, name))
+        setattr(target, name, value)
+    await pause(seconds)
+    for name in values:
+        setattr(target, name, usual[name])
 
 
-FAULTS = (no_fences, no_idempotency, forgotten_steps)
+@contextlib.contextmanager
+def _struck(process: Process, chance: random.Random, strike: Callable[[], object]) -> Iterator[None]:
+    """Strike a process in the middle of some work."""
+    process.after(chance.randrange(chance.choice([10, 100, 300])), strike)
+    yield
+    process.after(0, None)
 
 
-def plant(patch: Any, fault: Any) -> None:
-    """Have all calls go through a fault, which changes the command or answers it."""
-    call = Line.call
+async def _kill(process: Process, chance: random.Random) -> None:
+    with _struck(process, chance, process.die):
+        await pause(2)
+    process.die()
 
-    async def changed(self: Line, operation: Any, command: Any) -> Any:
-        command = fault(self.world, command)
-        return command if isinstance(command, StepsStored) else await call(self, operation, command)
 
-    patch.setattr(Line, "call", changed)
+async def _freeze(process: Process, chance: random.Random, seconds: float) -> None:
+    with _struck(process, chance, process.freeze):
+        await pause(seconds)
+    process.thaw()
+
+
+async def kill_worker(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    await _kill(_any(chance, cluster.workers), chance)
+
+
+async def kill_children(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    for child in _any(chance, cluster.workers).children:
+        child.die()
+
+
+async def stop_worker(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    _drain(_any(chance, cluster.workers))
+
+
+def _drain(machine: Any) -> None:
+    Loop.current.call_soon(lambda: machine.worker.request_stop(), context=machine.context())  # noqa: PLW0108 -- it may not exist yet
+
+
+async def freeze_worker(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    await _freeze(_any(chance, cluster.workers), chance, seconds)
+
+
+async def cut_worker(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    machine = _any(chance, cluster.workers)
+    cluster.network.cut[machine] = chance.choice(["refused", "silent"])
+    await pause(seconds)
+    cluster.network.cut.pop(machine, None)
+
+
+async def deploy(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    """Replace one worker after the other by one with changed code."""
+    cluster.version = 2
+    for machine in tuple(cluster.workers.values()):
+        _drain(machine)
+        await pause(seconds / len(cluster.workers))
+
+
+async def kill_server(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    cluster.server_restart_s = min(seconds, OUTAGE_MAX_S)
+    await _kill(_any(chance, cluster.servers), chance)
+    await pause(cluster.server_restart_s + 0.1)
+
+
+async def freeze_server(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    await _freeze(_any(chance, cluster.servers), chance, seconds)
+
+
+async def lossy_network(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    requests, answers = chance.choice([(0.02, 0.1), (0.1, 0.2), (0.0, 0.05)])
+    await _set_for(seconds, cluster.network, lost_requests=requests, lost_answers=answers)
+
+
+async def slow_network(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    await _set_for(seconds, cluster.network, latency_s=chance.choice([0.02, 0.1, 0.5]))
+
+
+async def wrong_worker_clock(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    await _set_for(seconds, _any(chance, cluster.workers), skew_s=chance.choice([-3_600, 3_600]))
+
+
+async def wrong_server_clock(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    await _set_for(seconds, _any(chance, cluster.servers), skew_s=chance.choice([-60, -5, 5, 60]))
+
+
+async def clock_jump(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    """Set all clocks forward or back, for good."""
+    Loop.current.epoch_s += chance.choice([-40, -3, 3, 40])
+
+
+async def slow_store(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    await _set_for(seconds, cluster.store, latency_s=chance.choice([0.01, 0.05, 0.3]))
+
+
+async def store_away(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    await _set_for(min(seconds, OUTAGE_MAX_S), cluster.store, is_away=True)
+
+
+async def unknown_commits(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    await _set_for(seconds, cluster.store, unknown=chance.choice([0.01, 0.1, 0.3]))
+
+
+async def lost_wakeups(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    await _set_for(seconds, cluster.store, lost_wakeups=chance.choice([0.3, 1.0]))
+
+
+async def full_disk(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    await _set_for(seconds, cluster.store, full=chance.choice([0.2, 1.0]))
+
+
+async def failover(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    """Forget the writes of the last moments. Servers and workers go on with all that they remember."""
+    snapshot = cluster.store.snapshot()
+    await pause(chance.choice([0.005, 0.05, 1.0]))
+    cluster.store.fail_over(snapshot)
+    await store_away(cluster, chance, seconds)
+
+
+Cause = Callable[[Cluster, random.Random, float], Awaitable[None]]
+
+ON_ANY_STORE: tuple[Cause, ...] = (
+    *(kill_worker, kill_children, stop_worker, freeze_worker, cut_worker, deploy),
+    *(kill_server, freeze_server, lossy_network, slow_network, wrong_worker_clock),
+)
+ON_SIMULATED_STORE: tuple[Cause, ...] = (
+    *(wrong_server_clock, clock_jump, slow_store, store_away),
+    *(unknown_commits, lost_wakeups, full_disk, failover),
+)
+FAULTS = {each.__name__: each for each in (*ON_ANY_STORE, *ON_SIMULATED_STORE)}
+
+
+async def cause(cluster: Cluster, event: dict[str, Any]) -> None:
+    """Cause the fault of an event at its time, and return when it is over."""
+    name, faults = event["fault"], History.current.faults
+    if cluster.url and FAULTS[name] in ON_SIMULATED_STORE:
+        return
+    await pause(event["t"])
+    index = len(faults)
+    faults.append(Fault(name, now(), float("inf")))
+    await FAULTS[name](cluster, random.Random(event["x"]), event["seconds"])
+    faults[index] = faults[index]._replace(ended=now())

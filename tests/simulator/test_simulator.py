@@ -1,23 +1,73 @@
-"""Seeds in which calls get lost and workers die: nothing acknowledged is lost, and nothing kept is repeated."""
+"""Fixed seeds and former failures keep every promise, and the simulator itself works. See docs/simulator.md.
+
+No test depends on a certain history: when the product's timing changes, a seed is another case that must hold.
+"""
 
 from __future__ import annotations
 
+import json
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 
-from tests.simulator.faults import FAULTS, plant
-from tests.simulator.judging import simulate
+from tests.simulator.shrinking import shrink
 
-SEEDS = range(10, 15)
-
-
-@pytest.mark.parametrize("seed", SEEDS)
-def test_whatever_happens_orders_are_served_once(seed: int) -> None:
-    """Twelve people hand in an order and answer it; `python -m tests.simulator 15 500` goes on with other seeds."""
-    assert simulate(seed) == []
+ROOT = Path(__file__).parents[2]
+FAILURES = sorted(Path(__file__).with_name("failures").glob("*.json"))
+SEEDS_AT_ONCE = 8
 
 
-@pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.__name__)
-def test_faults_are_found(fault, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What the product must not do is seen soon when it does."""
-    plant(monkeypatch, fault)
-    assert any(simulate(seed) for seed in range(7, 27))
+def simulate(*arguments: object, status: int = 0) -> str:
+    command = [sys.executable, "-m", "tests.simulator", "--shrink", "0", *map(str, arguments)]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == status, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.mark.parametrize("first", [2, 2 + SEEDS_AT_ONCE])
+def test_seeds(first: int) -> None:
+    """`make simulate ARGS="--seed N"` shortens a failure."""
+    assert simulate("--seed", first, "--seeds", SEEDS_AT_ONCE).count(": ok") == SEEDS_AT_ONCE
+
+
+def test_former_failures() -> None:
+    assert simulate(*FAILURES).count(": ok") == len(FAILURES)
+
+
+def test_a_seed_has_one_history(tmp_path: Path) -> None:
+    """It is the same byte for byte in another interpreter and after another seed, with threads and children."""
+    alone, second = tmp_path / "alone", tmp_path / "second"
+    simulate("--seed", 11, "--history", alone)
+    simulate("--seed", 10, "--seeds", 2, "--history", second)
+    assert all(word in alone.read_text() for word in ("[fault]", "'kind': 'threaded'", "'kind': 'isolated'"))
+    assert alone.read_bytes() == second.read_bytes()
+
+
+def test_a_failure_is_shortened_and_recorded(tmp_path: Path) -> None:
+    """With a planted fault, its two events are printed with their seed, and fail again from their file."""
+    step = {"do": "step", "name": "step0", "seconds": 0}
+    submit = {"act": "submit", "id": "r0", "t": 2, "namespace": "default", "kind": "simple", "plan": [step]}
+    drain = {"act": "operate", "namespace": "default", "t": 1, "ops": [{"op": "drain_queue", "x": 0}]}
+    workflow = submit | {"act": "submit_workflow", "id": "r1", "plans": [[step], [], []], "join": "first"}
+    case, plant = tmp_path / "case.json", ("--plant", "engine-runs-are-listed")
+    case.write_text(json.dumps({"seed": "7", "events": [submit, drain, workflow]}))
+    printed = simulate(case, *plant, "--shrink", 40, "--failures", tmp_path, status=1)
+    assert "seed 7 still fails with 2 of 3 events" in printed
+    shortest = tmp_path / "7.json"
+    assert json.loads(shortest.read_text())["events"] == [
+        drain,
+        workflow | {"plan": [], "plans": [[], [], []]},
+    ]
+    assert "a list shows a run of the engine" in simulate(shortest, *plant, status=1)
+
+
+def test_shrinking_ends_where_nothing_more_can_go() -> None:
+    events = [{"id": number, "delay": 1, "plan": [{"do": "sleep"}, {"do": "fail"}]} for number in range(40)]
+
+    def fails(fewer: list[dict]) -> bool:
+        return {7, 31} <= {event["id"] for event in fewer if {"do": "fail"} in event["plan"]}
+
+    assert shrink(events, fails, 200) == [{"id": number, "plan": [{"do": "fail"}]} for number in (7, 31)]
+    assert shrink(events, fails, 0) == events

@@ -1,0 +1,345 @@
+"""Clients and operators: they carry out the events of a scenario through the simulated network."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import traceback
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from flowfabric.client.facade import Client
+from flowfabric.contract import budget, execution, quota, worker
+from flowfabric.contract.errors import FlowFabricError, OutcomeUnknown, Unavailable
+from flowfabric.contract.execution_changes import (
+    ExecutionBlock,
+    ExecutionChangePriority,
+    ExecutionSetDeadline,
+    ExecutionUnblock,
+)
+from flowfabric.contract.execution_lists import REPLAYED, ExecutionChangeMany
+from flowfabric.contract.flow import FlowCancel, FlowDescribe
+from flowfabric.contract.lane import LaneSetState
+from flowfabric.contract.lease import LeaseRevoke
+from flowfabric.contract.payloads import Payload
+from flowfabric.contract.relations import CancellationPolicy
+from flowfabric.contract.states import CancelSource, LaneState, PublicState
+from flowfabric.contract.suspension import SuspensionResume
+from tests.simulator import tasks
+from tests.simulator.cluster import Cluster
+from tests.simulator.history import History
+from tests.simulator.loop import Loop, now, pause
+from tests.simulator.network import Stores
+
+BY_OPERATOR = "by an operator"
+PATIENCE_S = 30
+"""How long an operator waits for a moment in a run, or follows its stream."""
+
+
+async def try_once(work: Awaitable[Any]) -> Any:
+    """Return the result of a call, or None if it is refused or fails."""
+    try:
+        return await work
+    except FlowFabricError:
+        return None
+    except Exception:
+        History.current.violate("a client raises a foreign error", traceback.format_exc())
+        return None
+
+
+async def persist(call: Callable[[], Awaitable[Any]]) -> Any:
+    """Repeat a call until a server answers. Return its result, or None if it is refused."""
+
+    async def repeat() -> Any:
+        while True:
+            with contextlib.suppress(Unavailable, OutcomeUnknown):
+                return await call()
+            await pause(0.5)
+
+    return await try_once(repeat())
+
+
+class Clients:
+    def __init__(self, cluster: Cluster) -> None:
+        stores = Stores(cluster.network, timeout_s=20.0)
+        self.of = {
+            namespace: Client(stores, namespace=namespace, follow=stores.follow, now_ms=stores.now_ms)
+            for namespace in cluster.namespaces
+        }
+        self._runs: dict[str, asyncio.Future[Any]] = defaultdict(Loop.current.create_future)
+        """The client and the run of each submission; None if it was refused."""
+        self._moments: dict[tuple[str, str, int], asyncio.Event] = defaultdict(asyncio.Event)
+        History.current.on_note = self._hear
+
+    def _hear(self, event: str, run: str) -> None:
+        self._moments[run, event, History.current.count(run, f"note {event}")].set()
+
+    async def create_limits(self) -> None:
+        """Create the quota and the budget that tasks name, where they are missing."""
+        for namespace, client in self.of.items():
+            stores = client.stores
+            gate = quota.QuotaCreate(
+                namespace=namespace, quota_id="gate", max_running=tasks.MAX_RUNNING["gated"]
+            )
+            tokens = budget.BudgetCreate(
+                namespace=namespace, budget_id="tokens", hard={"tokens": tasks.BUDGET}
+            )
+            await persist(lambda: stores.quota.create(gate))  # noqa: B023 -- awaited here
+            await persist(lambda: stores.budget.create(tokens))  # noqa: B023 -- awaited here
+
+    async def play(self, events: list[dict[str, Any]]) -> None:
+        """Carry out events, each at its time."""
+        submitted = {event["id"] for event in events if "id" in event}
+
+        async def carry_out(event: dict[str, Any]) -> None:
+            await pause(event.get("t", 0))
+            await getattr(self, f"_{event['act']}")(event)
+
+        await asyncio.gather(
+            *(carry_out(each) for each in events if "run" not in each or each["run"] in submitted)
+        )
+
+    async def _submit(self, event: dict[str, Any]) -> None:
+        options = {name: event[name] for name in ("delay", "deadline") if name in event}
+        task = (
+            tasks.app(1).tasks[event["kind"]].using(idempotency_key=event.get("key", event["id"]), **options)
+        )
+        arguments = {name: event[name] for name in ("plan", "tenant") if name in event}
+        await self._send(event, lambda client: client.submit(task, **arguments))
+
+    async def _submit_workflow(self, event: dict[str, Any]) -> None:
+        app = tasks.app(1)
+        flow, simple, task = app.workflow("workflow"), app.tasks["simple"], app.tasks[event["kind"]]
+        parts = [flow.add(task.using(name=f"part{n}"), plan=plan) for n, plan in enumerate(event["plans"])]
+        joined: Any = [part.result for part in parts]
+        match event["join"]:
+            case "first":
+                joined = flow.first(parts).result
+            case "quorum":
+                joined = flow.quorum(parts, need=2).result
+            case "outcomes":
+                joined = flow.outcomes(parts).result
+            case "chain":
+                plan = [{"do": "give", "name": "input", "value": joined[0]}, *event["plan"]]
+                joined[0] = flow.add(simple.using(name="middle"), plan=plan).result
+        plan = [
+            {"do": "give", "name": "input", "value": joined},
+            {"do": "step", "name": "last", "seconds": 0},
+        ]
+        last = flow.add(simple.using(name="last"), plan=plan)
+        await self._send(event, lambda client: client.submit(last, idempotency_key=f"workflow {event['id']}"))
+
+    async def _send(self, event: dict[str, Any], submit: Callable[[Client], Awaitable[Any]]) -> None:
+        client, began = self.of[event["namespace"]], now()
+        run = await persist(lambda: submit(client))
+        if run is not None:
+            about = {name: event.get(name) for name in ("id", "act", "key", "namespace", "kind", "delay")}
+            History.current.note("submitted", run.id, began=began, **about)
+        self._runs[event["id"]].set_result(run and (client, run))
+
+    async def _operate(self, event: dict[str, Any]) -> None:
+        if "run" not in event:
+            operator: Any = NamespaceOperator(self.of[event["namespace"]], event["namespace"])
+        elif found := await self._runs[event["run"]]:
+            operator = RunOperator(*found)
+        else:
+            return
+        if "on" in event:
+            try:
+                async with asyncio.timeout(PATIENCE_S):
+                    await self._moments[operator.id, event["on"], event["nth"]].wait()
+            except TimeoutError:
+                return
+            await pause(event["after"])
+        actions = (getattr(operator, op["op"])(random.Random(op["x"]), op) for op in event["ops"])
+        await asyncio.gather(*map(try_once, actions))
+
+
+class RunOperator:
+    """Each public method is an operation on one run, with a source of chance and the names of a step and a wait."""
+
+    def __init__(self, client: Client, run: Any) -> None:
+        self.stores, self.run, self.id = client.stores, run, run.id
+
+    async def cancel(self, *_: Any) -> None:
+        await self.run.cancel(BY_OPERATOR)
+
+    async def rerun(self, *_: Any) -> None:
+        await self.run.rerun()
+
+    async def rerun_from(self, _: Any, op: Any) -> None:
+        await self.run.rerun(from_step=op["step"])
+
+    async def deadline(self, chance: random.Random, _: Any) -> None:
+        now_ms = await self.stores.now_ms()
+        at_ms = chance.choice([None, now_ms - 1, now_ms, now_ms + 1_000, now_ms + 5_000])
+        await self.stores.execution.set_deadline(
+            ExecutionSetDeadline(execution_id=self.id, deadline_at_ms=at_ms)
+        )
+
+    async def block(self, *_: Any) -> None:
+        await self.stores.execution.block(ExecutionBlock(execution_id=self.id))
+
+    async def unblock(self, *_: Any) -> None:
+        await self.stores.execution.unblock(ExecutionUnblock(execution_id=self.id))
+
+    async def priority(self, chance: random.Random, _: Any) -> None:
+        command = ExecutionChangePriority(execution_id=self.id, priority=chance.randint(0, 100))
+        await self.stores.execution.change_priority(command)
+
+    async def revoke(self, *_: Any) -> None:
+        await self.stores.lease.revoke(LeaseRevoke(execution_id=self.id))
+
+    async def signal(self, chance: random.Random, op: Any) -> None:
+        value, began = f"message {History.current.count('', 'message')}", now()
+        key = value if chance.random() < 0.8 else "repeated"
+        if await persist(lambda: self.run.signal(op["wait"], value, idempotency_key=key)) is not None:
+            History.current.note("signalled", self.id, name=op["wait"], value=value, began=began, key=key)
+
+    async def approve(self, chance: random.Random, op: Any) -> None:
+        await self.run.approve(op["wait"], by=chance.choice(["anna", "Anna", "ben"]))
+
+    async def reject(self, chance: random.Random, op: Any) -> None:
+        await self.run.reject(op["wait"], by=chance.choice(["anna", "ben"]))
+
+    async def resume(self, *_: Any) -> None:
+        await self.stores.suspension.resume(SuspensionResume(execution_id=self.id))
+
+    async def complete(self, *_: Any) -> None:
+        result = Payload(content_type="application/json", data=f'["{BY_OPERATOR}"]'.encode())
+        await self.stores.execution.complete(
+            execution.ExecutionComplete(
+                execution_id=self.id, result=result, source=CancelSource.OPERATOR_OVERRIDE
+            )
+        )
+
+    async def fail(self, *_: Any) -> None:
+        await self.stores.execution.fail(
+            execution.ExecutionFail(
+                execution_id=self.id, message=BY_OPERATOR, source=CancelSource.OPERATOR_OVERRIDE
+            )
+        )
+
+    async def cancel_workflow(self, chance: random.Random, _: Any) -> None:
+        policy = CancellationPolicy(chance.choice(["cancel_all", "cancel_pending", "cancel_flow_only"]))
+        await self.stores.flow.cancel(FlowCancel(flow_id=self.id, cancellation_policy=policy))
+
+    async def read(self, *_: Any) -> None:
+        """Read all about the run: no moment may be a bad one for that."""
+        for name in ("describe", "attempts", "steps", "state", "input"):
+            await try_once(getattr(self.run, name)())
+        await self.stores.flow.describe(FlowDescribe(flow_id=self.id))
+
+    async def follow(self, chance: random.Random, _: Any) -> None:
+        """Read the run's stream while it is written and trimmed, slowly, and now and then from the last cursor."""
+        frames: list[Any] = []
+
+        async def read_on() -> bool:
+            async with contextlib.aclosing(
+                self.run.stream(start=frames[-1].cursor if frames else None)
+            ) as stream:
+                async for frame in stream:
+                    frames.append(frame)
+                    await pause(chance.choice([0, 0, 0, 1, 3]))
+                    if chance.random() < 0.3:
+                        return True
+            return False
+
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(PATIENCE_S):
+                while await persist(read_on):
+                    pass
+        History.current.note("followed", self.id, frames=frames)
+
+
+class NamespaceOperator:
+    """Each public method is an operation on a queue, a limit, a worker, a schedule or many runs."""
+
+    def __init__(self, client: Client, namespace: Any) -> None:
+        self.schedules, self.stores, self.namespace = client.schedules, client.stores, namespace
+
+    async def _set_queue(self, state: LaneState) -> None:
+        await self.stores.lane.set_state(LaneSetState(lane="default", state=state))
+
+    def _quota(self, chance: random.Random) -> dict[str, Any]:
+        name = chance.choice(["gate", "gate", "kind:capped", "kind:tenant"])
+        return {"namespace": self.namespace, "quota_id": name}
+
+    async def pause_queue(self, *_: Any) -> None:
+        await self._set_queue(LaneState.PAUSED)
+
+    async def drain_queue(self, *_: Any) -> None:
+        await self._set_queue(LaneState.DRAINING)
+
+    async def resume_queue(self, *_: Any) -> None:
+        await self._set_queue(LaneState.ACTIVE)
+
+    async def change_quota(self, chance: random.Random, _: Any) -> None:
+        await self.stores.quota.change(
+            quota.QuotaChange(**self._quota(chance), max_running=chance.choice([1, 2]))
+        )
+
+    async def pause_quota(self, chance: random.Random, _: Any) -> None:
+        await self.stores.quota.pause(
+            quota.QuotaPause(**self._quota(chance), pause_ms=chance.choice([0, 2_000, 5_000]))
+        )
+
+    async def delete_quota(self, chance: random.Random, _: Any) -> None:
+        await self.stores.quota.delete(quota.QuotaDelete(**self._quota(chance)))
+
+    async def change_budget(self, chance: random.Random, _: Any) -> None:
+        hard = {"tokens": chance.choice([3, 10, tasks.BUDGET, 2 * tasks.BUDGET])}
+        await self.stores.budget.change(
+            budget.BudgetChange(namespace=self.namespace, budget_id="tokens", hard=hard)
+        )
+
+    async def reset_budget(self, *_: Any) -> None:
+        await self.stores.budget.reset(budget.BudgetReset(namespace=self.namespace, budget_id="tokens"))
+
+    async def delete_budget(self, *_: Any) -> None:
+        await self.stores.budget.delete(budget.BudgetDelete(namespace=self.namespace, budget_id="tokens"))
+
+    async def mark_worker_dead(self, chance: random.Random, _: Any) -> None:
+        if listed := (await self.stores.worker.list(worker.WorkerList(namespace=self.namespace))).workers:
+            instance = chance.choice(listed).worker_instance
+            await self.stores.worker.mark_dead(
+                worker.WorkerMarkDead(namespace=self.namespace, worker_instance=instance)
+            )
+
+    async def _change_many(self, action: Any, states: Any) -> None:
+        command = ExecutionChangeMany(namespace=self.namespace, action=action, states=states, limit=5)
+        await self.stores.execution.change_many(command)
+
+    async def cancel_many(self, *_: Any) -> None:
+        await self._change_many("cancel", (PublicState.WAITING, PublicState.SUSPENDED, PublicState.ACTIVE))
+
+    async def rerun_many(self, *_: Any) -> None:
+        await self._change_many("replay", REPLAYED)
+
+    async def set_schedule(self, chance: random.Random, _: Any) -> None:
+        await self.schedules.set(
+            tasks.app(1).tasks["simple"],
+            f"{chance.choice([2, 3, 5])}s",
+            name="tick",
+            arguments={"plan": [{"do": "step", "name": "tick", "seconds": chance.choice([0, 1, 4])}]},
+            overlap=chance.choice(["skip", "queue", "cancel", "allow"]),
+            catch_up=chance.choice(["latest", "all", "all", "none"]),
+        )
+
+    async def pause_schedule(self, *_: Any) -> None:
+        await self.schedules.pause("tick")
+
+    async def resume_schedule(self, chance: random.Random, _: Any) -> None:
+        await self.schedules.resume("tick", catch_up=chance.choice([None, "all", "none"]))
+
+    async def trigger_schedule(self, chance: random.Random, _: Any) -> None:
+        await self.schedules.trigger("tick", beside=chance.random() < 0.5)
+
+    async def delete_schedule(self, *_: Any) -> None:
+        await self.schedules.delete("tick")
+
+
+ON_RUNS = [name for name in vars(RunOperator) if not name.startswith("_")]
+ON_NAMESPACES = [name for name in vars(NamespaceOperator) if not name.startswith("_")]

@@ -1,0 +1,101 @@
+"""Everything that happened in one simulation, recorded where it happened, also if no process heard of it."""
+
+from __future__ import annotations
+
+import logging
+import traceback
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator
+from types import SimpleNamespace
+from typing import Any, ClassVar, NamedTuple
+
+from tests.simulator.loop import PROCESS, now
+
+CRASHES = ("crashed", "could not be written", "never retrieved", "Exception in callback")
+"""Words of log lines that no fault excuses."""
+
+
+class Call(NamedTuple):
+    """An operation that a server carried out."""
+
+    began: float
+    ended: float
+    name: str
+    command: Any
+    reply: Any
+    """An exception if it was refused, or failed."""
+    by: str
+
+    @property
+    def is_ok(self) -> bool:
+        return not isinstance(self.reply, Exception)
+
+    @property
+    def may_have_worked(self) -> bool:
+        """An operation of several transactions may have done a part before the store went away."""
+        return self.is_ok or self.reply.code in ("outcome_unknown", "unavailable")
+
+
+class Fault(NamedTuple):
+    name: str
+    began: float
+    ended: float
+
+
+class History(logging.Handler):
+    """Calls at the servers, notes of tasks and clients, faults, the product's log, and the violations found."""
+
+    current: ClassVar[History]
+
+    def __init__(self) -> None:
+        super().__init__()
+        History.current = self
+        self.calls: list[Call] = []
+        self.requests: list[tuple[float, str, Any]] = []
+        """Calls as they arrived: a server that dies may have carried out some that are not in `calls`."""
+        self.notes: dict[str, list[Any]] = defaultdict(list)
+        self.faults: list[Fault] = []
+        self.lines: list[tuple[float, str]] = []
+        self.violations: list[dict[str, Any]] = []
+        self.counts: Counter[tuple[str, str]] = Counter()
+        self.on_note: Callable[[str, str], None] = lambda event, run: None
+
+    def note(self, event: str, run: str, **fields: Any) -> None:
+        self.notes[event].append(SimpleNamespace(event=event, run=run, t=now(), by=PROCESS.get(), **fields))
+        self.on_note(event, run)
+
+    def count(self, run: str, name: str) -> int:
+        """Count one more of something in a run, and return its number."""
+        self.counts[run, name] += 1
+        return self.counts[run, name]
+
+    def violate(self, check: str, details: object = "", run: str = "") -> None:
+        self.violations.append({"check": check, "run": run, "details": str(details)[-3_000:]})
+
+    def called(self, *names: str) -> Iterator[Call]:
+        return (call for call in self.calls if call.name in names)
+
+    def requested(self, *names: str) -> list[Any]:
+        return [command for _, name, command in self.requests if name in names]
+
+    def had(self, *names: str, since: float = 0.0) -> bool:
+        """Whether one of these faults was in effect at any time from `since` on."""
+        return any(fault.name in names and fault.ended >= since for fault in self.faults)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        line = f"{PROCESS.get()} {record.levelname} {record.getMessage()[:3_000]}"
+        if record.exc_info:
+            line += "\n" + "".join(traceback.format_exception(*record.exc_info))[-2_000:]
+        self.lines.append((now(), line))
+        if "_GatheringFuture" not in line and any(word in line for word in CRASHES):
+            self.violate("a crash is logged", line)
+
+    def text(self) -> str:
+        """Return all of it in the order of time, a line each."""
+        lines = [
+            *((c.ended, f"{c.by} {c.name} {c.command} -> {c.reply!r}") for c in self.calls),
+            *((note.t, f"[note] {vars(note)}") for notes in self.notes.values() for note in notes),
+            *((fault.began, f"[fault] {fault}") for fault in self.faults),
+            *((at, f"[log] {line}") for at, line in self.lines),
+        ]
+        return "".join(f"{at:.6f} {line}\n" for at, line in sorted(lines, key=lambda each: each[0]))

@@ -1,0 +1,76 @@
+"""Checks while a simulation runs: timers fire on time, and no run waits while a worker waits for it.
+
+Both hold as long as servers, store and clocks are well. Faults of workers and of the network excuse nothing.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from flowfabric.contract import limits
+from flowfabric.contract.errors import Refused
+from flowfabric.contract.execution import ExecutionDescribe, ExecutionList
+from flowfabric.contract.states import PublicState
+from tests.simulator.history import History
+from tests.simulator.loop import now, pause
+
+LATE_S = 3.0
+CLOCK_FAULTS = ("wrong_server_clock", "clock_jump")
+DELAYING_FAULTS = (
+    *("kill_server", "freeze_server", "slow_store", "store_away"),
+    *("unknown_commits", "lost_wakeups", "full_disk", "failover"),
+)
+RECOVERY_S = 5.0
+
+
+def _is_excused(since: float) -> bool:
+    history = History.current
+    return history.had(*CLOCK_FAULTS) or history.had(*DELAYING_FAULTS, since=since - RECOVERY_S)
+
+
+def watch_timers(backend: Any) -> None:
+    """Look at each timer as a server finds it due."""
+    read_due = backend.timers.read_due
+
+    async def read_and_check(limit: int) -> Any:
+        batch = await read_due(limit)
+        for due in batch.due:
+            late_s = (batch.now_ms - due.due_at_ms) / 1_000
+            if late_s > LATE_S and not _is_excused(now() - late_s):
+                History.current.violate(f"a timer is late: {due.kind.value}", f"{late_s} s", due.execution_id)
+        return batch
+
+    backend.timers.read_due = read_and_check
+
+
+async def watch_queues(cluster: Any) -> None:
+    """Look now and then for a run that nothing holds back, and a claim that fits it. They must not meet twice."""
+    waiting = ExecutionList(state=PublicState.WAITING, limit=limits.PAGE_MAX)
+    before: list[tuple[Any, ...]] = []
+    while True:
+        await pause(LATE_S)
+        claims = [each for each in cluster.network.exchanges if each.operation.name == "lease.claim"]
+        pairs = []
+        for info in (await cluster.backend.execution.list(waiting)).executions:
+            fitting = [each for each in claims if _fits(each.command, info)]
+            if fitting and await _is_free(cluster.backend, info.execution_id):
+                starts = History.current.counts[info.execution_id, "start"]
+                pairs += [(info.execution_id, starts, claim) for claim in fitting]
+        for run, _, claim in pairs:
+            if (run, _, claim) in before and not _is_excused(now() - LATE_S):
+                History.current.violate(
+                    "a run waits beside an idle worker", f"{claim.sender} at {now()}", run
+                )
+        before = pairs
+
+
+def _fits(claim: Any, info: Any) -> bool:
+    return claim.namespace == info.namespace and info.lane in claim.lanes and info.kind in claim.kinds
+
+
+async def _is_free(backend: Any, run: str) -> bool:
+    try:
+        found = await backend.execution.describe(ExecutionDescribe(execution_id=run))
+    except Refused:
+        return False
+    return found.waiting is None or found.waiting.reason == "workers_busy"

@@ -1,0 +1,173 @@
+"""The way from clients and workers to servers, which delays and loses requests and answers.
+
+Both ends are the product's own: its HTTP client, which repeats lost calls, and its application. Commands and replies
+travel as objects; their encoding is not simulated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import random
+import traceback
+from types import SimpleNamespace
+from typing import Any
+
+from flowfabric.client import http, transport
+from flowfabric.client.following import follow_by_polling
+from flowfabric.contract import ids
+from flowfabric.contract.errors import FlowFabricError, OutcomeUnknown, Unavailable, own_copy
+from flowfabric.server.app import InternalError
+from flowfabric.server.requests import ClientGone
+from tests.simulator.history import Call, History
+from tests.simulator.loop import PROCESS, Loop, Process, now
+
+LATENCY_S = 0.001
+
+
+class Network:
+    """The servers that can be reached, and the faults that are in effect."""
+
+    def __init__(self, seed: str) -> None:
+        self.random = random.Random(f"{seed}/network")
+        self.servers: dict[Process, Any] = {}
+        """The application of each server that listens."""
+        self.exchanges: dict[Exchange, None] = {}
+        """The calls that servers are working on."""
+        self.capabilities: Any = None
+        self.cut: dict[Process, str] = {}
+        """Processes that reach no server: their connections are `refused`, or stay `silent`."""
+        self.lost_requests = self.lost_answers = 0.0
+        self.latency_s = LATENCY_S
+        self._context = contextvars.Context()
+
+    def send(self, callback: Any, *args: Any) -> None:
+        """Call something at the other end of the network."""
+        Loop.current.after(
+            self.random.expovariate(1 / self.latency_s), callback, *args, context=self._context
+        )
+
+    def disconnect(self, process: Process) -> None:
+        """Break the connections of a process that has died."""
+        self.servers.pop(process, None)
+        for exchange in tuple(self.exchanges):
+            if exchange.server is process:
+                del self.exchanges[exchange]
+                exchange.break_off()
+            elif exchange.sender is process:
+                exchange.hang_up()
+
+
+class Exchange:
+    """One request and its answer."""
+
+    def __init__(self, network: Network, operation: Any, command: Any) -> None:
+        self.network, self.operation, self.command = network, operation, command
+        self.sender: Any = PROCESS.get()
+        self.server: Process | None = None
+        self.answer = Loop.current.create_future()
+        self.hung_up = asyncio.Event()
+
+    def resolve(self, reply: Any) -> None:
+        if not self.answer.done():
+            self.answer.set_result(reply)
+
+    def break_off(self) -> None:
+        self.resolve(OutcomeUnknown("the connection broke off"))
+
+    def hang_up(self) -> None:
+        self.hung_up.set()
+
+    def arrive(self) -> None:
+        network = self.network
+        cut = network.cut.get(self.sender)
+        if cut == "silent" or network.random.random() < network.lost_requests:
+            return
+        if cut == "refused" or not network.servers:
+            self.resolve(transport.Trouble(Unavailable("connection refused"), sent=False))
+            return
+        if self.sender.is_dead:
+            self.hang_up()
+        self.server = network.random.choice(list(network.servers))
+        network.exchanges[self] = None
+        self.server.start(self._serve(network.servers[self.server]))
+
+    async def _receive(self) -> dict[str, Any]:
+        await self.hung_up.wait()
+        return {"type": "http.disconnect"}
+
+    async def _serve(self, application: Any) -> None:
+        history, began, name = History.current, now(), self.operation.name
+        history.requests.append((began, name, self.command))
+        try:
+            reply = await application._call(self.operation, self.command, self._receive)
+        except ClientGone:
+            reply = Unavailable("the client has left")
+        except FlowFabricError as error:
+            reply = error
+        except Exception:
+            reply = InternalError()
+            history.violate("a server answers with status 500", f"{self.command} {traceback.format_exc()}")
+        history.calls.append(Call(began, now(), name, self.command, reply, self.sender.name))
+        del self.network.exchanges[self]
+        self.network.send(self._deliver, reply)
+
+    def _deliver(self, reply: Any) -> None:
+        network = self.network
+        if network.cut.get(self.sender) == "silent":
+            return
+        if network.random.random() < network.lost_answers:
+            self.break_off()
+        else:
+            self.resolve(reply)
+
+
+class Stores(http.HttpStores):
+    """The product's HTTP client on the simulated network."""
+
+    def __init__(self, network: Network, *, timeout_s: float = http.TIMEOUT_S) -> None:
+        super().__init__("http://simulated.invalid", timeout_s=timeout_s)
+        self._network = network
+        self._joiner = self
+        self._transport._connector = SimpleNamespace(connected=True)
+
+    def __hash__(self) -> int:
+        return 1
+
+    async def close(self) -> None:
+        """There are no connections to close."""
+
+    async def now_ms(self) -> int:
+        return round((Loop.current.epoch_s + now()) * 1_000)
+
+    async def follow(self, command: Any) -> Any:
+        async with contextlib.aclosing(follow_by_polling(self, command)) as pages:
+            async for page in pages:
+                yield page
+
+    async def exchange(self, operation: Any, command: Any, timeout_s: float, **_: Any) -> Any:
+        """Send a call once, in place of the client's `Joiner`."""
+        exchange = Exchange(self._network, operation, command)
+        self._network.send(exchange.arrive)
+        timer = Loop.current.after(timeout_s, lambda: exchange.resolve(OutcomeUnknown("no reply in time")))
+        try:
+            reply = await exchange.answer
+        finally:
+            timer.cancel()
+            if exchange.server is None or exchange in self._network.exchanges:
+                self._network.send(exchange.hang_up)
+        if isinstance(reply, transport.Trouble):
+            raise reply
+        if isinstance(reply, Exception):
+            raise http._as_trouble(own_copy(reply), None)
+        return SimpleNamespace(status=200, reply=reply)
+
+    async def _learn(self, deadline: float) -> Any:
+        found = self._capabilities = self._network.capabilities
+        self._learned_at = now()
+        self._minted = ids.mint_execution_ids(found.partitions, found.in_a_row)
+        return found
+
+    def _decoded(self, answer: Any, decode: Any) -> Any:
+        return answer.reply

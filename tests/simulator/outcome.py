@@ -1,0 +1,141 @@
+"""The state of the store after a simulation, and the questions that several checks ask of it and of the history."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from flowfabric.contract import limits
+from flowfabric.contract.attempt import AttemptList
+from flowfabric.contract.budget import BudgetList
+from flowfabric.contract.errors import ExecutionNotFound
+from flowfabric.contract.execution import ExecutionList, ExecutionReadResult
+from flowfabric.contract.lease import LeaseHistory, LeasesClaimed
+from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG
+from flowfabric.contract.states import TERMINAL_STATES
+from tests.simulator.history import History
+from tests.simulator.lateness import CLOCK_FAULTS
+from tests.simulator.loop import Loop
+
+
+@dataclass(frozen=True)
+class Run:
+    info: Any
+    result: Any
+    attempts: list[Any]
+    lease_events: list[Any]
+
+    @property
+    def state(self) -> str:
+        return self.info.public_state.value
+
+    @property
+    def is_of_task(self) -> bool:
+        """Whether it runs a task function: it is no workflow, and does not undo another run."""
+        return self.info.lane != FLOW_LANE and UNDOES_TAG not in self.info.tags
+
+
+class Outcome:
+    def __init__(self, history: History, *, has_own_clock: bool) -> None:
+        self.runs: dict[str, Run] = {}
+        """Without those that retention has removed."""
+        self.budgets: list[tuple[str, Any]] = []
+        self.is_clock_steady = not history.had(*CLOCK_FAULTS)
+        self.has_all_writes = not history.had("failover")
+        self.leased_at: dict[str, dict[int, float]] = defaultdict(dict)
+        """By run and epoch: an instant by which the store had granted the lease."""
+        for call in history.called("lease.claim"):
+            for lease in call.reply.leases if isinstance(call.reply, LeasesClaimed) else ():
+                granted_at = self.seconds(lease.lease_expires_at_ms - lease.lease_ttl_ms) + 0.001
+                is_exact = self.is_clock_steady and not has_own_clock
+                at = min(granted_at, call.ended) if is_exact else call.ended
+                self.leased_at[lease.execution_id].setdefault(lease.lease_epoch, at)
+        self._history = history
+        self._failover_at = max(
+            (each.ended for each in history.faults if each.name == "failover"), default=-1.0
+        )
+        self._restarted = {
+            each.execution_id for each in history.requested("execution.replay", "step.restart")
+        }
+        self._any_restarted = any(
+            each.action == "replay" for each in history.requested("execution.change_many")
+        )
+
+    def seconds(self, at_ms: int) -> float:
+        """Convert an instant of the store's clock, which must be steady."""
+        return at_ms / 1_000 - Loop.current.epoch_s
+
+    def epoch_at(self, run: str, at: float) -> int:
+        """Return the epoch of the latest lease that a run had by then."""
+        return max((epoch for epoch, since in self.leased_at[run].items() if since <= at), default=0)
+
+    def was_rerun(self, run: str) -> bool:
+        """Whether a run may have been rerun: by an operator, or by a caller that was."""
+        if run in self.runs:
+            return self.runs[run].info.replay_count > 0
+        return bool(self._restarted) or self._any_restarted
+
+    def may_be_forgotten(self, run: str) -> bool:
+        """Whether a failover may have lost some of a run's history."""
+        if self.has_all_writes:
+            return False
+        found = self.runs.get(run)
+        return (
+            found is None
+            or not self.is_clock_steady
+            or self.seconds(found.info.created_at_ms) <= self._failover_at
+            or min(self.leased_at[run].values(), default=0.0) <= self._failover_at
+        )
+
+    def is_one_story(self, run: str) -> bool:
+        """Whether all starts of a run have to agree."""
+        if run in self._restarted or self.was_rerun(run) or self.may_be_forgotten(run):
+            return False
+        versions = [note.version for note in self._history.notes["start"] if note.run == run]
+        return versions == sorted(versions)  # old code does not know the new names of steps
+
+    def lineage(self, run: str | None) -> Iterator[Run]:
+        """Yield a run and those above it, as far as they are kept."""
+        while run in self.runs:
+            yield self.runs[run]
+            run = self.runs[run].info.flow_id
+
+
+async def list_runs(backend: Any, lanes: tuple[Any, ...] = (None, FLOW_LANE)) -> list[Any]:
+    """List all runs; the engine's own are in the lane of workflows."""
+    found = {}
+    for lane in lanes:
+        listed = await _all(backend.execution.list, ExecutionList, "executions", lane=lane)
+        found |= {info.execution_id: info for info in listed}
+    return list(found.values())
+
+
+async def _all(read: Any, command: Any, field: str, **filters: Any) -> list[Any]:
+    found, cursor = [], None
+    while True:
+        page = await read(command(cursor=cursor, limit=limits.PAGE_MAX, **filters))
+        found += getattr(page, field)
+        if (cursor := page.next_cursor) is None:
+            return found
+
+
+async def read_outcome(cluster: Any, history: History) -> Outcome:
+    backend, outcome = cluster.backend, Outcome(history, has_own_clock=bool(cluster.url))
+    for info in await list_runs(backend):
+        run = {"execution_id": info.execution_id}
+        has_ended = info.public_state in TERMINAL_STATES
+        try:
+            outcome.runs[info.execution_id] = Run(
+                info,
+                await backend.execution.read_result(ExecutionReadResult(**run)) if has_ended else None,
+                await _all(backend.attempt.list, AttemptList, "attempts", **run),
+                (await backend.lease.history(LeaseHistory(**run, limit=1_000))).events,
+            )
+        except ExecutionNotFound:
+            continue
+    for namespace in cluster.namespaces:
+        budgets = (await backend.budget.list(BudgetList(namespace=namespace))).budgets
+        outcome.budgets += [(namespace, each) for each in budgets]
+    return outcome

@@ -1,0 +1,274 @@
+"""Promises about single runs, checked on the whole history. A check's docstring states its promise."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from datetime import datetime
+from itertools import pairwise
+from typing import Any
+
+from flowfabric.contract.relations import FLOW_LANE
+from flowfabric.contract.states import TERMINAL_STATES
+from tests.simulator.clients import BY_OPERATOR
+from tests.simulator.history import History
+from tests.simulator.loop import now
+from tests.simulator.outcome import Outcome
+from tests.simulator.store import RETENTION_MS
+from tests.simulator.tasks import OPTIONS
+
+
+def check_submissions(outcome: Outcome, history: History) -> None:
+    """An acknowledged run exists, in its namespace, once for its key, and does not start before its delay."""
+    by_key = defaultdict(set)
+    for note in history.notes["submitted"]:
+        run = outcome.runs.get(note.run)
+        is_kept = outcome.has_all_writes and note.kind != "brief" and now() < RETENTION_MS / 2_000
+        if is_kept and run is None:
+            history.violate("an acknowledged run is gone", note, note.run)
+        if run is not None and run.info.namespace != note.namespace:
+            history.violate("a run is in another namespace", note, note.run)
+        if is_kept and note.act == "submit":
+            by_key[note.namespace, note.key or note.id].add(note.run)
+        first_at = min(outcome.leased_at[note.run].values(), default=float("inf"))
+        is_exact = outcome.is_clock_steady and outcome.is_one_story(note.run) and not note.key
+        if is_exact and first_at < note.began + (note.delay or 0) - 0.01:
+            history.violate("a run starts before its delay is over", note, note.run)
+    for call in history.called("execution.create"):
+        key = call.command.namespace, call.command.idempotency_key
+        if call.is_ok and key in by_key and call.command.kind != "brief":
+            by_key[key].add(call.reply.execution_id)
+    for key, runs in by_key.items():
+        if len(runs) > 1:
+            history.violate("a key has two runs", (key, sorted(runs)))
+    for call in history.called("lease.claim"):
+        for lease in call.reply.leases if call.is_ok else ():
+            if lease.namespace != call.command.namespace:
+                history.violate("a worker gets a run of another namespace", call.by, lease.execution_id)
+
+
+def check_fences(outcome: Outcome, history: History) -> None:
+    """A former holder's reports are refused, unless they repeat one from before."""
+    seen = set()
+    for call in history.calls:
+        fence = getattr(call.command, "fence", None)
+        if fence is None or not call.is_ok or outcome.may_be_forgotten(run := call.command.execution_id):
+            continue
+        if outcome.epoch_at(run, call.began - 0.001) > fence.lease_epoch and call.name != "lease.release":
+            earlier = [
+                at for at, _, command in history.requests if command == call.command and at < call.began
+            ]
+            if not earlier and run not in seen:
+                seen.add(run)
+                history.violate(f"a former holder is heard: {call.name}", call.command, run)
+
+
+def check_steps(outcome: Outcome, history: History) -> None:
+    """A stored step does not run again under a live lease."""
+    stored_at: dict[tuple[str, str], float] = {}
+    for call in history.called("step.store"):
+        for step in call.command.steps if call.is_ok else ():
+            if step.outcome == "done":
+                stored_at.setdefault((call.command.execution_id, step.name), call.ended)
+    for note in history.notes["begin"]:
+        is_stored = any(stored_at.get((note.run, name), note.t) < note.t for name in note.names)
+        if is_stored and outcome.is_one_story(note.run) and outcome.epoch_at(note.run, note.t) <= note.epoch:
+            history.violate("a stored step runs again", note, note.run)
+
+
+def check_values(outcome: Outcome, history: History) -> None:
+    """A task gets the same values at each start."""
+    latest: dict[tuple[str, str, int], Any] = {}
+    for note in history.notes["got"]:
+        was = latest.setdefault((note.run, note.name, note.life), note)
+        if note.epoch < was.epoch:
+            continue
+        latest[note.run, note.name, note.life] = note
+        # A failure is final only once the task has gone on; else the next attempt tries again.
+        is_open = "failed" in str(was.value) and was.attempt != note.attempt
+        if was.value != note.value and not is_open and outcome.is_one_story(note.run):
+            history.violate(f"a value changes: {note.name.rstrip('m0123456789.')}", (was, note), note.run)
+
+
+def check_sleeps(outcome: Outcome, history: History) -> None:
+    """No sleep ends early."""
+    resumed = {command.execution_id for command in history.requested("suspension.resume")}
+    began: dict[tuple[str, str, int], Any] = {}
+    for note in history.notes["sleeps"]:
+        began.setdefault((note.run, note.name, note.life), note)
+    for note in history.notes["got"] if outcome.is_clock_steady else ():
+        sleep = began.get((note.run, note.name, note.life))
+        if sleep is not None and note.t < sleep.t + sleep.seconds - 0.05 and note.run not in resumed:
+            history.violate("a sleep ends early", (sleep, note), note.run)
+
+
+def check_ends(outcome: Outcome, history: History) -> None:
+    """A run's end is the one that was acknowledged, and its result one that its task returned."""
+    returned = defaultdict(lambda: [[BY_OPERATOR]])
+    for note in history.notes["returns"]:
+        returned[note.run].append(note.value)
+    for run_id, run in outcome.runs.items():
+        if run.info.public_state not in TERMINAL_STATES:
+            continue
+        if type(run.result).__name__ != f"Result{run.state.title()}":
+            history.violate("state and result differ", (run.state, run.result), run_id)
+        elif run.state == "completed" and run.is_of_task:
+            value = run.result.result and json.loads(run.result.result.data)
+            if value not in returned[run_id]:
+                history.violate("a result that no task returned", run.result, run_id)
+        if [each.attempt_index for each in run.attempts] != list(range(len(run.attempts))):
+            history.violate("attempts have gaps", run.attempts, run_id)
+    for call in history.called("execution.cancel", "execution.complete"):
+        run_id = call.command.execution_id
+        if call.is_ok and run_id in outcome.runs and outcome.is_one_story(run_id):
+            state = outcome.runs[run_id].state
+            if state != ("cancelled" if call.name == "execution.cancel" else "completed"):
+                history.violate(f"an acknowledged end is lost: {call.name}", state, run_id)
+
+
+def check_retries(outcome: Outcome, history: History) -> None:
+    """A task is tried again at most as often as it says."""
+    failed = defaultdict(set)
+    for call in history.called("execution.fail"):
+        if call.is_ok and call.command.fence is not None:
+            failed[call.command.execution_id].add(call.command.fence.attempt_id)
+    for run_id, attempts in failed.items():
+        run = outcome.runs.get(run_id)
+        began_anew = any(note.run == run_id and note.life for note in history.notes["start"])
+        if run and run.is_of_task and outcome.is_one_story(run_id) and not began_anew:
+            retries = OPTIONS[run.info.kind].get("retries", 0)
+            if len(attempts) > retries + 1:
+                history.violate("a task is tried too often", len(attempts), run_id)
+
+
+def _submitted_by_tasks(history: History) -> set[str]:
+    calls = history.called("flow.call")
+    return {call.reply.child_id for call in calls if call.is_ok and call.command.outlives}
+
+
+def check_children(outcome: Outcome, history: History) -> None:
+    """A called task does not begin long after its caller was cancelled."""
+    if not outcome.is_clock_steady or history.had("kill_server", "freeze_server", "store_away", "full_disk"):
+        return
+    if history.had("unknown_commits", "slow_store") or history.requested("flow.cancel"):
+        return
+    submitted = _submitted_by_tasks(history)
+    for run_id, run in outcome.runs.items():
+        caller = outcome.runs.get(run.info.flow_id)
+        if caller is None or caller.state != "cancelled" or run_id in submitted or not run.is_of_task:
+            continue
+        is_late = (
+            max(outcome.leased_at[run_id].values(), default=0)
+            > outcome.seconds(caller.info.completed_at_ms) + 1
+        )
+        if is_late and outcome.is_one_story(run_id) and outcome.is_one_story(run.info.flow_id):
+            history.violate("a task starts after its caller was cancelled", run.info, run_id)
+
+
+def _is_to_be_undone(outcome: Outcome, submitted: set[str], run_id: str | None) -> bool | None:
+    """Whether a run, or a task above it, did not succeed. None if one on the way was rerun or is removed."""
+    while run_id in outcome.runs and outcome.is_one_story(run_id):
+        run = outcome.runs[run_id]
+        if run.info.lane != FLOW_LANE and run.state != "completed":
+            return True
+        parent = outcome.runs.get(run.info.flow_id)
+        # A task that a successful run has submitted is on its own.
+        if run.info.flow_id is None or (run_id in submitted and parent and parent.state == "completed"):
+            return False
+        run_id = run.info.flow_id
+    return None
+
+
+def check_undoing(outcome: Outcome, history: History) -> None:
+    """All that a failed run promised to undo is undone, the last first. Nothing of a successful run is."""
+    names: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
+    for event in ("promising", "promised", "undone"):
+        for note in history.notes[event]:
+            if note.name not in names[note.run][event]:
+                names[note.run][event].append(note.name)
+    submitted = _submitted_by_tasks(history)
+    for run, of_run in names.items():
+        promised, undone = of_run["promised"], of_run["undone"]
+        is_to_be_undone = _is_to_be_undone(outcome, submitted, run)
+        if is_to_be_undone is False and undone:
+            history.violate("a successful run is undone", undone, run)
+        elif is_to_be_undone and not set(promised) <= set(undone) <= set(of_run["promising"]):
+            history.violate("not all is undone", dict(of_run), run)
+        elif is_to_be_undone:
+            in_turn = [name for name in promised if "." not in name]  # others may have run side by side
+            if [name for name in undone if name in in_turn] != in_turn[::-1]:
+                history.violate("steps are undone in another order", dict(of_run), run)
+
+
+def check_signals(outcome: Outcome, history: History) -> None:
+    """Messages arrive once and in order, and none is passed over. An approval has as many signers as it needs."""
+    sent = defaultdict(dict)
+    for note in history.notes["signalled"]:
+        sent[note.run, note.name][note.value] = note
+    for note in history.notes["got"]:
+        if not note.name.startswith("inbox") or outcome.may_be_forgotten(note.run):
+            continue
+        values = [each for each in note.value if str(each).startswith("message")]
+        if len(set(values)) < len(values):
+            history.violate("a message arrives twice", values, note.run)
+        known = sent[note.run, note.name]
+        for first, second in pairwise(known[each] for each in values if each in known):
+            if first.began > second.t:
+                history.violate("messages arrive in another order", (first, second), note.run)
+        if outcome.is_one_story(note.run) and note.life == 0:
+            last_at = max((known[each].began for each in values if each in known), default=0)
+            missed = [
+                each for each in known.values() if each.t < last_at and each.key == each.value not in values
+            ]
+            if missed:
+                history.violate("a message is passed over", (note, missed), note.run)
+    for note in history.notes["verdict"]:
+        if note.approved and len({name.lower() for name in note.signers}) < note.needed:
+            history.violate("an approval has too few signers", note, note.run)
+
+
+def check_streams(outcome: Outcome, history: History) -> None:
+    """A reader gets frames once and in order, and hears of each gap."""
+    for note in history.notes["followed"]:
+        last = (0, 0)
+        for frame in note.frames if outcome.has_all_writes else ():
+            place = frame.attempt_index, frame.sequence
+            expected = last[1] + 1 if frame.attempt_index == last[0] else 1
+            if place <= last:
+                history.violate("a frame arrives twice or out of order", (last, place), note.run)
+            elif frame.sequence != expected and not frame.after_gap:
+                history.violate("frames are missing without notice", (last, place), note.run)
+            last = place
+
+
+def check_schedules(outcome: Outcome, history: History) -> None:
+    """Each time of a schedule has at most one run. One that is left alone keeps to `overlap` and `catch_up`."""
+    by_namespace = defaultdict(list)
+    for run in outcome.runs.values():
+        if "schedule.at" in run.info.tags:
+            by_namespace[run.info.namespace].append(run.info)
+    if history.requested("schedule.trigger") or not outcome.has_all_writes:
+        return
+    restoring_at = history.notes["restoring"][0].t
+    changes = {
+        repr(command): command
+        for at, name, command in history.requests
+        if name.startswith("schedule.") and name != "schedule.publish" and at < restoring_at
+    }
+    for infos in by_namespace.values():
+        infos.sort(key=lambda info: info.tags["schedule.at"])
+        times = [info.tags["schedule.at"] for info in infos]
+        if len(set(times)) < len(times) and (outcome.is_clock_steady or len(changes) == 1):
+            history.violate("a time of a schedule has two runs", times)
+        if len(changes) != 1 or any(info.replay_count for info in infos):
+            continue
+        (schedule,) = changes.values()
+        steps = {datetime.fromisoformat(b) - datetime.fromisoformat(a) for a, b in pairwise(times)}
+        if schedule.overlap == "allow" and schedule.catch_up == "all" and len(steps) > 1:
+            history.violate("a time of a schedule has no run", times)
+        for first, second in pairwise(infos) if schedule.overlap != "allow" else ():
+            if second.started_at_ms and second.started_at_ms < (first.completed_at_ms or 0):
+                history.violate("runs of a schedule overlap", (first, second), second.execution_id)
+
+
+CHECKS = [check for name, check in tuple(globals().items()) if name.startswith("check_")]

@@ -1,0 +1,183 @@
+"""Drawing a scenario from a seed: a list of events, each of them plain data.
+
+Durations are whole seconds, so that much falls due at one instant. Operators often act two at once, and right when
+something happens in a run. Each scenario leaves out about half of all tasks, operations and faults, so that the rest
+meet more often. An event has its own source of chance: leaving out others changes it as little as possible.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable
+from typing import Any
+
+from tests.simulator.clients import ON_NAMESPACES, ON_RUNS
+from tests.simulator.faults import FAULTS
+from tests.simulator.tasks import OPTIONS, Item
+
+Event = dict[str, Any]
+
+SECONDS, SUBMISSIONS = 40, 16
+ITEMS = {
+    **{"step": 6, "gather": 1, "race": 2, "sleep": 2, "wait": 2, "inbox": 1},
+    **{"stream": 1, "spend": 1, "fail": 2, "anew": 1, "call": 5},
+}
+FREQUENT = {"cancel": 5, "rerun": 5, "signal": 6, "deadline": 3, "unblock": 2, "revoke": 2, "resume_queue": 2}
+MOMENTS = ("start", "start", "end", "end", "end", "did", "begin", "returns", "got", "undoing")
+"""Notes of a task that an operator's action may follow."""
+
+
+def draw(seed: str) -> list[Event]:
+    chance = random.Random(f"{seed}/scenario")
+    kinds = _some(chance, OPTIONS, chance.choice([0.2, 0.5]))
+    items, operations = _some(chance, ITEMS, 0.7), _some(chance, ON_RUNS, 0.6)
+    namespaces = ["default"] * 2 + ["other"] * (chance.random() < 0.3)
+    events: list[Event] = []
+    for number in range(SUBMISSIONS):
+        drawer = _Drawer(random.Random(f"{seed}/run/{number}"), kinds, items)
+        submission = drawer.submission(number, namespaces)
+        events += [submission, *drawer.actions(submission, operations)]
+    if chance.random() < 0.4:
+        events.append(_on_namespace(chance, ["set_schedule"], "default") | {"t": 0})
+    if chance.random() < 0.6:
+        operations = _some(chance, ON_NAMESPACES, 0.4)
+        events += [
+            _on_namespace(chance, operations, chance.choice(namespaces)) for _ in range(chance.randint(1, 7))
+        ]
+    if chance.random() < 0.85:
+        events += _faults(random.Random(f"{seed}/faults"))
+    return events
+
+
+def _some(chance: random.Random, names: Iterable[str], share: float) -> list[str]:
+    return [name for name in names if chance.random() < share] or [chance.choice(list(names))]
+
+
+def _operation(chance: random.Random, names: list[str]) -> dict[str, Any]:
+    (name,) = chance.choices(names, [FREQUENT.get(name, 1) for name in names])
+    return {"op": name, "x": chance.randrange(10**6)}
+
+
+def _on_namespace(chance: random.Random, names: list[str], namespace: str) -> Event:
+    operations = [_operation(chance, names) for _ in range(chance.choice([1, 1, 2]))]
+    return {"act": "operate", "namespace": namespace, "t": chance.randrange(SECONDS), "ops": operations}
+
+
+def _faults(chance: random.Random) -> list[Event]:
+    names, every_s = _some(chance, FAULTS, chance.choice([0.1, 0.2, 0.5])), chance.choice([2, 5, 10])
+    events: list[Event] = []
+    at = 0.0
+    while (at := at + chance.expovariate(1 / every_s)) < SECONDS:
+        events.append(
+            {
+                "act": "fault",
+                "fault": chance.choice(names),
+                "t": round(at, chance.choice([0, 3])),
+                "seconds": chance.choice([0.2, 1, 3, 8, 12, 25]),
+                "x": chance.randrange(10**6),
+            }
+        )
+    return events
+
+
+class _Drawer:
+    """Draws one submission, and the actions of operators on its run."""
+
+    def __init__(self, chance: random.Random, kinds: list[str], items: list[str]) -> None:
+        self.chance, self.kinds, self.items = chance, kinds, items
+
+    def maybe(self, share: float, **fields: Any) -> dict[str, Any]:
+        """Return fields, each with one of its choices, or none of them."""
+        chosen = {name: self.chance.choice(choices) for name, choices in fields.items()}
+        return chosen if self.chance.random() < share else {}
+
+    def submission(self, number: int, namespaces: list[str]) -> Event:
+        chance = self.chance
+        event = {
+            "act": "submit",
+            "id": f"r{number}",
+            "t": chance.randrange(SECONDS),
+            "namespace": chance.choice(namespaces),
+            "kind": chance.choice(self.kinds),
+            "plan": self.plan(0, ""),
+        }
+        if chance.random() < 0.15:
+            plans = [self.plan(1, f"m{member}.") for member in range(3)]
+            join = chance.choice(["all", "first", "quorum", "outcomes", "chain"])
+            return event | {"act": "submit_workflow", "plans": plans, "join": join}
+        event |= self.maybe(0.5, tenant="ab") | self.maybe(0.2, delay=[1, 3, 8])
+        return event | self.maybe(0.15, deadline=[2, 5, 10, 20]) | self.maybe(0.1, key=["r0", "r1", "r2"])
+
+    def actions(self, submission: Event, names: list[str]) -> list[Event]:
+        chance, events = self.chance, []
+        steps = [item["name"] for item in submission["plan"]]
+        waits = [name for name in steps if name.startswith(("wait", "inbox"))] or ["unheard"]
+        for _ in range(chance.randint(0, 4)):
+            operations = [
+                _operation(chance, names) | {"step": chance.choice(steps), "wait": chance.choice(waits)}
+                for _ in range(chance.choice([1, 2, 2, 2, 3]))
+            ]
+            if chance.random() < 0.25:
+                operations = operations[:1] * 2
+            event = {"act": "operate", "run": submission["id"], "ops": operations}
+            if chance.random() < 0.6:
+                after = (
+                    chance.choice([0] * 6 + [1, 2, 3, 5, 8, 10]) + chance.choice([0, 1, 2, 4, 8, 20]) / 2_000
+                )
+                event |= {"on": chance.choice(MOMENTS), "nth": chance.choice([1, 1, 1, 2, 3]), "after": after}
+            else:
+                event["t"] = submission["t"] + chance.randint(0, 15)
+            events.append(event)
+        for wait in (name for name in waits if name.startswith("inbox")):
+            messages = [{"op": "signal", "x": chance.randrange(10**6), "wait": wait} for _ in range(2)]
+            events.append(
+                {"act": "operate", "run": submission["id"], "ops": messages, "t": submission["t"] + 2}
+            )
+        if submission["kind"] == "trimmed" or any(name.startswith("stream") for name in steps):
+            follow = {"op": "follow", "x": chance.randrange(10**6)}
+            events.append({"act": "operate", "run": submission["id"], "ops": [follow], "t": submission["t"]})
+        return events
+
+    def plan(self, depth: int, prefix: str) -> list[Item]:
+        names = [name for name in self.items if name != "call" or depth < 2] or ["step"]
+        count = self.chance.randint(1, 4 if depth == 0 else 2)
+        chosen = self.chance.choices(names, [ITEMS[name] for name in names], k=count)
+        return [self.item(do, f"{prefix}{index}", depth) for index, do in enumerate(chosen)]
+
+    def item(self, do: str, place: str, depth: int) -> Item:
+        chance, maybe = self.chance, self.maybe
+        item: Item = {"do": do, "name": f"{do}{place}"}
+        match do:
+            case "step":
+                item |= maybe(1, seconds=[0, 0, 0, 1, 1, 2, 3, 5]) | maybe(0.1, blocking=[1])
+                item |= maybe(0.4, undo=["before", "after"], local=[0, 1])
+                item |= maybe(0.15, failures=[1, 2], catch=[0, 1])
+                item |= maybe(0.2, retries=[3], backoff=[1, 3], timeout=[None, 2])
+            case "gather":
+                inner = ["step", "step", "step", "wait", "call"] if depth < 2 else ["step"]
+                item["items"] = [self.item(chance.choice(inner), f"{place}.{n}", depth) for n in range(2)]
+            case "race":
+                item["items"] = [
+                    {"do": "step", "name": f"race{place}.{n}", "catch": 1}
+                    | maybe(1, seconds=[0, 0, 1, 1, 2, 3, 5])
+                    for n in range(3)
+                ]
+                item |= maybe(1, first=[0, 1]) | maybe(0.6, timeout=[1, 2, 3])
+            case "sleep":
+                item |= maybe(1, seconds=[1, 2, 3, 5])
+            case "wait":
+                item |= maybe(0.2, signers=[2]) | maybe(0.6, timeout=[1, 2, 5, 10])
+            case "inbox":
+                item |= maybe(1, count=[1, 2, 3], timeout=[2, 5, 10])
+            case "stream":
+                item |= maybe(1, count=[1, 2, 5, 9], flush=[0, 1])
+            case "spend":
+                item |= maybe(1, tokens=[1, 3, 6, 12], seconds=[0, 1]) | maybe(0.3, reserve=[2, 5])
+            case "fail":
+                item |= maybe(0.6, times=[1, 2])
+            case "call":
+                item |= maybe(1, how=["call", "call", "map", "race", "submit"], catch=[0, 1])
+                count = chance.randint(1, 3) if item["how"] == "map" else 1
+                item["kinds"] = chance.choices(self.kinds, k=2 if item["how"] == "race" else 1)
+                item["plans"] = [self.plan(depth + 1, f"{place}.{n}.") for n in range(count)]
+        return item

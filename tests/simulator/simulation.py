@@ -1,0 +1,178 @@
+"""One simulation, from the start of its cluster to the end of retention.
+
+It plays the events, takes back what operators have done, answers all waits until every run has ended, reads the store,
+and runs the checks. It leaves dead processes and patches behind, so each simulation needs a process of its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import time
+import traceback
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from flowfabric.backends.sqlite import backend as sqlite_backend
+from flowfabric.contract import ids, limits
+from flowfabric.contract.budget import BudgetChange
+from flowfabric.contract.conditions import TimeoutOnly
+from flowfabric.contract.execution_changes import ExecutionUnblock
+from flowfabric.contract.lane import LaneSetState
+from flowfabric.contract.states import TERMINAL_STATES, LaneState
+from flowfabric.contract.suspension import SuspensionList
+from tests.simulator import faults, lateness, limit_checks, planting, run_checks, store_checks
+from tests.simulator.clients import Clients, try_once
+from tests.simulator.cluster import Cluster
+from tests.simulator.history import History
+from tests.simulator.loop import Loop, Process, RealTimeLoop, now, pause
+from tests.simulator.outcome import Outcome, list_runs, read_outcome
+from tests.simulator.scenarios import Event
+
+STUCK_S = 150
+"""Runs are stuck when no task has done anything for so long, with all faults over."""
+ENDING_MAX_S = 1_200
+RETENTION_TO_UNDO_MS = 3_600_000
+"""Instead of a week, so that a simulation sees the end of it."""
+RETENTION_OVER_S = 4_800
+
+
+class Case(msgspec.Struct, frozen=True, omit_defaults=True):
+    """All that decides a simulation."""
+
+    seed: str
+    events: list[Event]
+    planted: str = ""
+    url: str | None = None
+    """An empty store to use instead of the simulated one."""
+
+
+class Report(msgspec.Struct, frozen=True):
+    violations: list[dict[str, Any]]
+    busy_s: float = 0.0
+    """Simulated time until the last run had ended, without the idle wait for retention."""
+    cpu_s: float = 0.0
+    runs: int = 0
+    digest: str = ""
+    """Of the history, if that was written."""
+
+
+def simulate(case: Case, history_file: Path | None = None) -> Report:
+    began = time.process_time()
+    if case.planted:
+        planting.plant(case.planted)
+    limits.RETENTION_TO_UNDO_MS = RETENTION_TO_UNDO_MS
+    ids._minted.clear()
+    loop = (RealTimeLoop if case.url else Loop)(case.seed)
+    simulation = Simulation(case)
+    history = simulation.history
+    logging.basicConfig(
+        level=logging.INFO if history_file else logging.WARNING, handlers=[history], force=True
+    )
+    try:
+        loop.run_until_complete(asyncio.wait_for(Process("clients").start(simulation.run()), 20_000))
+    except BaseException:
+        history.violate("the simulation broke off", traceback.format_exc())
+    digest = ""
+    if history_file is not None:
+        history_file.write_text(text := history.text(), encoding="utf-8")
+        digest = hashlib.sha256(text.encode()).hexdigest()[:12]
+    return Report(history.violations, simulation.busy_s, time.process_time() - began, simulation.runs, digest)
+
+
+class Simulation:
+    def __init__(self, case: Case) -> None:
+        self.history = History()
+        self.events = case.events
+        namespaces = sorted({"default", *(event.get("namespace", "default") for event in case.events)})
+        self.cluster = Cluster(case.seed, case.url, namespaces)
+        self.clients = Clients(self.cluster)
+        self.busy_s, self.runs = 0.0, 0
+
+    async def run(self) -> None:
+        cluster = self.cluster
+        await cluster.start()
+        await self.clients.create_limits()
+        await pause(1 - now() % 1)
+        watching = asyncio.create_task(lateness.watch_queues(cluster) if not cluster.url else pause(0))
+        playing = asyncio.create_task(
+            self.clients.play([each for each in self.events if each["act"] != "fault"])
+        )
+        await asyncio.gather(*(faults.cause(cluster, each) for each in self.events if each["act"] == "fault"))
+        await asyncio.wait_for(playing, 600)
+        await self._restore()
+        await self._end_runs()
+        if watching.done():
+            watching.result()
+        watching.cancel()
+        self.busy_s = now()
+        outcome = await read_outcome(cluster, self.history)
+        self.runs = len(outcome.runs)
+        await self._check(outcome)
+        if not cluster.url and not self.history.violations:
+            await self._outlast_retention()
+            await store_checks.check_nothing_is_left(cluster.backend, self.history)
+
+    async def _restore(self) -> None:
+        """Take back all that keeps runs from ending."""
+        self.history.note("restoring", "")
+        await self.clients.create_limits()
+        for namespace, client in self.clients.of.items():
+            stores = client.stores
+            ample = BudgetChange(namespace=namespace, budget_id="tokens", hard={"tokens": 1_000_000})
+            await try_once(client.schedules.delete("tick"))
+            await stores.budget.change(ample)
+            await stores.lane.set_state(LaneSetState(lane="default", state=LaneState.ACTIVE))
+
+    async def _end_runs(self) -> None:
+        history, began = self.history, now()
+        while live := await self._live_runs():
+            active_at = max((note.t for note in history.notes["start"][-1:]), default=began)
+            if now() > max(began, active_at) + STUCK_S or now() > began + ENDING_MAX_S:
+                for info in live:
+                    found = await try_once(self.clients.of[info.namespace].run(info.execution_id).describe())
+                    why = found.waiting if found is not None and found.waiting else info
+                    history.violate(f"a run is stuck: {info.public_state.value}", why, info.execution_id)
+                return
+            await self._answer(live)
+            await pause(3)
+
+    async def _live_runs(self) -> list[Any]:
+        """List the runs that have to end. Parts of a workflow that was never begun expire in an hour."""
+        return [
+            info
+            for info in await list_runs(self.cluster.backend)
+            if info.public_state not in TERMINAL_STATES and not store_checks.is_unwritten(info)
+        ]
+
+    async def _answer(self, live: list[Any]) -> None:
+        client = self.clients.of["default"]
+        blocked = {command.execution_id for command in self.history.requested("execution.block")}
+        for run in (info.execution_id for info in live if info.execution_id in blocked):
+            await try_once(client.stores.execution.unblock(ExecutionUnblock(execution_id=run)))
+        page = await self.cluster.backend.suspension.list(SuspensionList(limit=limits.SUSPENSION_PAGE_MAX))
+        for waiting in page.suspensions:
+            if isinstance(waiting.condition, TimeoutOnly):
+                continue
+            run = client.run(waiting.execution_id)
+            for key in (each.key for each in waiting.waitpoints if each.key.startswith(("wait", "inbox"))):
+                for name in ("xenia", "yann"):
+                    if await try_once(run.approve(key, by=name)) is None:
+                        await try_once(run.signal(key, "the end"))
+
+    async def _check(self, outcome: Outcome) -> None:
+        for check in (*run_checks.CHECKS, *limit_checks.CHECKS):
+            check(outcome, self.history)
+        await store_checks.check_store(self.cluster, self.history)
+
+    async def _outlast_retention(self) -> None:
+        self.cluster.replaces_workers = False
+        for machine in self.cluster.workers.values():
+            machine.die()
+        # Looking less often saves a tenth of a simulation's time. Timers still fire at their instants.
+        sqlite_backend.POLL_S = 600.0
+        limits.SAFETY_SWEEP_MS = limits.TIMER_SLEEP_MAX_MS = 600_000
+        await pause(RETENTION_OVER_S)

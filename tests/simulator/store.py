@@ -1,0 +1,141 @@
+"""The store of a simulation: the SQLite backend on one database in memory, which all servers share, and its faults.
+
+Each server has a backend of its own, as with a file. A transaction is one callback, so they never overlap, and each
+takes a moment, so operations of several transactions interleave.
+"""
+
+from __future__ import annotations
+
+import random
+import sqlite3
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from flowfabric.backends.clock import SystemClock
+from flowfabric.backends.sqlite import backend as sqlite_backend, opening
+from flowfabric.backends.sqlite.wal import REFUSE_BYTES
+from flowfabric.backends.sqlite.writer import Writer
+from flowfabric.contract.errors import OutcomeUnknown, Unavailable
+from tests.simulator.loop import EPOCH_S, PROCESS, Loop, Process
+
+RETENTION_MS = 600_000
+LATENCY_S = 0.000_5
+TARGET = opening.parse_url("sqlite:///:memory:")
+
+
+class Store:
+    """The database, and the faults that are in effect."""
+
+    def __init__(self, seed: str) -> None:
+        self.connection, self._header = opening.open_writer(TARGET, None, int(EPOCH_S * 1_000))
+        self.random = random.Random(f"{seed}/store")
+        self.version = 0
+        """Counts commits and failovers."""
+        self.peers: list[tuple[Process, Any]] = []
+        self.is_away = False
+        self.latency_s = LATENCY_S
+        self.full = 0.0
+        """The share of writes that the disk has no room for."""
+        self.unknown = 0.0
+        """The share of commits whose answer is lost."""
+        self.lost_wakeups = 0.0
+
+    def open(self, *, has_faults: bool = True) -> Any:
+        """Return a backend for the current process."""
+        sqlite_backend.Writer = partial(_Writer, self, has_faults)
+        backend = sqlite_backend.SqliteBackend(
+            TARGET, None, self.connection, SystemClock(), self._header.partitions, RETENTION_MS, REFUSE_BYTES
+        )
+        if has_faults:
+            process = PROCESS.get()
+            self.peers.append((process, backend))
+            backend.writer._post = _Post(self, process)
+            backend._poll = process.start(backend._poll_forever())
+        return backend
+
+    def snapshot(self) -> sqlite3.Connection:
+        copy = sqlite3.connect(":memory:")
+        self.connection.backup(copy)
+        return copy
+
+    def fail_over(self, snapshot: sqlite3.Connection) -> None:
+        """Forget all writes since a snapshot."""
+        snapshot.backup(self.connection)
+        self.version += 1
+
+
+class _Post:
+    """Wake-ups between servers."""
+
+    def __init__(self, store: Store, sender: Process) -> None:
+        self._store, self._sender = store, sender
+
+    def has_peers(self) -> bool:
+        return True
+
+    def send(self, data: bytes) -> None:
+        store = self._store
+        for process, backend in store.peers:
+            is_peer = process is not self._sender and not process.is_dead
+            if is_peer and store.random.random() >= store.lost_wakeups:
+                Loop.current.after(0.000_2, backend._hear, data, context=process.context())
+
+
+class _Writer(Writer):
+    def __init__(self, store: Store, has_faults: bool, *args: Any) -> None:
+        super().__init__(*args)
+        self._store, self._has_faults = store, has_faults
+        self._jobs: list[Any] = []
+        self._own_commits = 0
+        self._foreign_commits = -1
+        self._changes = 0
+
+    def _submit(self, job: Any) -> None:
+        store = self._store
+        if self._has_faults and store.is_away:
+            raise Unavailable("the store is away")
+        if self._has_faults and store.full and store.random.random() < store.full:
+            job.run = partial(_without_room, job.run)
+        self._jobs.append(job)
+        if len(self._jobs) == 1:
+            latency_s = store.latency_s * store.random.random() if self._has_faults else 0.0
+            Loop.current.after(latency_s, self._commit_queued)
+
+    def _commit_queued(self) -> None:
+        jobs, self._jobs = self._jobs, []
+        self._changes = self._store.connection.total_changes
+        self._group(jobs)
+
+    def _begin(self) -> Any:
+        """Notice the commits of others: SQLite's `data_version` does not, since there is one connection."""
+        foreign = self._store.version - self._own_commits
+        if foreign != self._foreign_commits:
+            self._foreign_commits, self._version = foreign, -1
+        transaction = super()._begin()
+        transaction.foreign_version = foreign
+        return transaction
+
+    def _answer(self, jobs: list[Any], wakes: list[Any]) -> None:
+        store = self._store
+        if self._changes != store.connection.total_changes:
+            self._changes = store.connection.total_changes
+            store.version += 1
+            self._own_commits += 1
+            if self._has_faults and store.unknown and store.random.random() < store.unknown:
+                self._catalog.clear()
+                for job in jobs:
+                    job.reply, job.error = None, OutcomeUnknown("the answer to a commit was lost")
+        super()._answer(jobs, wakes)
+
+
+def _without_room(run: Callable[[Any], Any], transaction: Any) -> Any:
+    """Run an operation, and fail as SQLite does on a full disk if it has written anything."""
+    before = transaction.connection.total_changes
+    try:
+        return run(transaction)
+    finally:
+        if transaction.connection.total_changes != before:
+            error = sqlite3.OperationalError("database or disk is full")
+            error.sqlite_errorcode = sqlite3.SQLITE_FULL
+            raise error

@@ -1,0 +1,76 @@
+"""Promises about the store as a whole, checked when all runs have ended and again when retention is over."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+
+from flowfabric.contract import limits
+from flowfabric.contract.budget import BudgetList
+from flowfabric.contract.execution import ExecutionCount
+from flowfabric.contract.quota import QuotaList
+from flowfabric.contract.relations import FLOW_LANE
+from flowfabric.contract.states import TERMINAL_STATES
+from tests.simulator.history import History
+from tests.simulator.loop import pause
+from tests.simulator.outcome import list_runs
+
+SLOTS_FREE_WITHIN_S = 60
+"""A task that was told to stop keeps its slot until it has, or until its lease has run out."""
+
+
+def is_unwritten(info: Any) -> bool:
+    """Whether a run was created for a workflow or a call that was then refused or broken off."""
+    return info.flow_id is None and (info.not_before_ms or 0) >= limits.LET_IN_UNTIL_MS
+
+
+async def check_store(cluster: Any, history: History) -> None:
+    if not history.violations:
+        await _check_limits_are_free(cluster, history)
+    await _check_lists(cluster.backend, history)
+    await _fsck(cluster.backend, history)
+
+
+async def _check_limits_are_free(cluster: Any, history: History) -> None:
+    """When all runs have ended, no slot and no reservation stays taken."""
+    for _ in range(SLOTS_FREE_WITHIN_S // 3):
+        taken = []
+        for namespace in cluster.namespaces:
+            quotas = (await cluster.backend.quota.list(QuotaList(namespace=namespace))).quotas
+            budgets = (await cluster.backend.budget.list(BudgetList(namespace=namespace))).budgets
+            taken += [each for each in quotas if each.running]
+            taken += [each for each in budgets if any(each.reserved.values())]
+        if not taken:
+            return
+        await pause(3)
+    history.violate("a slot or a reservation stays taken", taken)
+
+
+async def _check_lists(backend: Any, history: History) -> None:
+    """Lists show none of the engine's own runs, and agree with counts."""
+    listed = await list_runs(backend, lanes=(None,))
+    for info in listed:
+        if info.lane == FLOW_LANE and info.kind != "workflow":
+            history.violate("a list shows a run of the engine", info, info.execution_id)
+    counted: Counter[Any] = Counter()
+    for row in (await backend.execution.count(ExecutionCount())).counts:
+        if row.public_state not in TERMINAL_STATES:
+            counted[row.public_state, row.kind] += row.count
+    live = Counter(
+        (info.public_state, info.kind) for info in listed if info.public_state not in TERMINAL_STATES
+    )
+    if +counted != live and not history.violations:
+        history.violate("counts and lists differ", (counted, live))
+
+
+async def _fsck(backend: Any, history: History) -> None:
+    for finding in (await backend.maintenance.fsck()).findings[:20]:
+        history.violate(f"fsck: {finding.invariant}", finding.message, finding.subject)
+
+
+async def check_nothing_is_left(backend: Any, history: History) -> None:
+    """Retention removes every run, with all that belongs to it."""
+    for info in await list_runs(backend):
+        if info.kind != "flowfabric:undo":
+            history.violate(f"a run outlasts retention: {info.public_state.value}", info, info.execution_id)
+    await _fsck(backend, history)

@@ -1,0 +1,269 @@
+"""The app of simulated workers. Each task carries out a plan, and notes in the history all that it does.
+
+A plan is data: a list of items such as `{"do": "step", "name": "step0", "seconds": 1}`. One interpreter serves `async`
+and plain tasks; in a plain task none of its coroutines ever suspends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+from collections.abc import Coroutine
+from typing import Any
+
+from flowfabric import App, Context, PermanentError, SignalTimeout, StepFailed, SyncContext, distinct
+from flowfabric.contract.policies import StreamPolicy
+from tests.simulator.history import History
+from tests.simulator.loop import pause
+
+Item = dict[str, Any]
+
+MAX_RUNNING = {"capped": 2, "tenant": 1, "gated": 2, "threaded": 3}
+RATE, RATE_WINDOW_S = 2, 5
+BUDGET, ESTIMATE = 30, 4
+_RETRIES = {"retries": 3, "backoff": "1s"}
+OPTIONS: dict[str, dict[str, Any]] = {
+    "simple": {},
+    "retried": {"retries": 6, "backoff": "1s"},
+    "timed": {"retries": 8, "backoff": "1s", "timeout": "8s"},
+    "deadlined": {"retries": 3, "backoff": "2s", "deadline": "40s"},
+    "capped": {**_RETRIES, "max_running": MAX_RUNNING["capped"]},
+    "tenant": {**_RETRIES, "max_running": MAX_RUNNING["tenant"], "per": "tenant"},
+    "gated": {**_RETRIES, "quota": "gate"},
+    "rated": {**_RETRIES, "rate": f"{RATE}/{RATE_WINDOW_S}s"},
+    "run_rated": {**_RETRIES, "run_rate": f"{RATE}/{RATE_WINDOW_S}s"},
+    "paid": {**_RETRIES, "budget": "tokens", "estimate": {"tokens": ESTIMATE}},
+    "brief": {**_RETRIES, "keep": "5s"},
+    "trimmed": {**_RETRIES, "stream": StreamPolicy(retention_maxlen=3, retention_ttl_ms=2_000)},
+    "threaded": {**_RETRIES, "max_running": MAX_RUNNING["threaded"], "timeout": "8s"},
+    "isolated": {**_RETRIES, "process": True},
+}
+
+
+@functools.cache
+def app(version: int) -> App:
+    """Return the app. Version 2 has renamed all steps, and lowered a limit."""
+    made = App("simulated")
+
+    async def on_loop(ctx: Context, plan: list[Any], tenant: str = "a", life: int = 0) -> list[Any]:
+        return await Interpreter(ctx, version, tenant, life).run(plan)
+
+    def in_thread(ctx: SyncContext, plan: list[Any], tenant: str = "a", life: int = 0) -> list[Any]:
+        return _blocking(Interpreter(ctx, version, tenant, life).run(plan))
+
+    for kind, options in OPTIONS.items():
+        changed = {"max_running": 1} if (kind, version) == ("capped", 2) else {}
+        made.task(in_thread if kind == "threaded" else on_loop, name=kind, **options | changed)
+    return made
+
+
+def _blocking(work: Coroutine[Any, Any, Any]) -> Any:
+    try:
+        work.send(None)
+    except StopIteration as ended:
+        return ended.value
+    raise AssertionError("a plain function has awaited something")
+
+
+async def _result(called: Any) -> Any:
+    """Return the result of a call of either kind of context."""
+    return await called if inspect.isawaitable(called) else called
+
+
+async def effect(run: str, name: str, seconds: float, failures: int, epoch: int, names: list[str]) -> str:
+    """The function of a step: it takes a while, fails the first times, and returns another value each time."""
+    history = History.current
+    number = history.count(run, name)
+    history.note("begin", run, name=name, epoch=epoch, names=names)
+    await pause(seconds)
+    if number <= failures:
+        raise ConnectionError("no answer")
+    history.note("did", run, name=name)
+    return f"{name}#{number}"
+
+
+async def undo_effect(run: str, name: str, seconds: float) -> None:
+    History.current.note("undoing", run, name=name)
+    await pause(seconds)
+    History.current.note("undone", run, name=name)
+
+
+def blocking_effect(*args: Any) -> str:
+    return _blocking(effect(*args))
+
+
+def blocking_undo_effect(*args: Any) -> None:
+    _blocking(undo_effect(*args))
+
+
+class Interpreter:
+    """One start of a task function."""
+
+    def __init__(self, ctx: Any, version: int, tenant: str, life: int) -> None:
+        self.ctx, self.version, self.tenant, self.life = ctx, version, tenant, life
+        self.is_plain = isinstance(ctx, SyncContext)
+        self.rest: list[Item] = []
+        self.about = {
+            "start": History.current.count(ctx.execution_id, "start"),
+            "epoch": ctx.fencing_token,
+            "attempt": ctx.attempt,
+            "kind": ctx.kind,
+            "namespace": ctx.namespace,
+            "tenant": tenant,
+            "life": life,
+            "version": version,
+        }
+
+    def note(self, event: str, **fields: Any) -> None:
+        History.current.note(event, self.ctx.execution_id, **self.about, **fields)
+
+    async def run(self, plan: list[Item]) -> list[Any]:
+        self.note("start")
+        try:
+            values = []
+            for index, item in enumerate(plan):
+                self.rest = plan[index + 1 :]
+                values.append(await self.do(item))
+                self.note("got", name=item["name"], value=values[-1])
+            self.note("returns", value=values)
+            return values
+        finally:
+            self.note("end")
+
+    async def do(self, item: Item) -> Any:
+        return await getattr(self, f"do_{item['do']}")(item)
+
+    async def do_step(self, item: Item) -> Any:
+        ctx, name = self.ctx, item["name"]
+        if item.get("undo") == "before":
+            await self._promise_undo(item)
+        is_blocking = self.is_plain or item.get("blocking")
+        steps = ctx
+        if "retries" in item:
+            limit = {} if is_blocking else {"timeout": item.get("timeout")}
+            steps = ctx.using(retries=item["retries"], backoff=f"{item['backoff']}s", **limit)
+        names = [name] if self.version == 1 else [f"{name}-renamed", name]
+        arguments = ctx.execution_id, name, item["seconds"], item.get("failures", 0), ctx.fencing_token, names
+        renamed = {"formerly": name} if self.version > 1 else {}
+        try:
+            function = blocking_effect if is_blocking else effect
+            value = await _result(steps.step(names[0], function, *arguments, **renamed))
+        except StepFailed:
+            if not item.get("catch"):
+                raise
+            return "failed"
+        if item.get("undo") == "after":
+            await self._promise_undo(item)
+        return value
+
+    async def _promise_undo(self, item: Item) -> None:
+        """Workers find a function of a module by its name, and a local one by running the task again."""
+
+        async def local(*args: Any) -> None:
+            await undo_effect(*args)
+
+        function = blocking_undo_effect if self.is_plain else local if item.get("local") else undo_effect
+        self.note("promising", name=item["name"])
+        await _result(
+            self.ctx.undo(item["name"], function, self.ctx.execution_id, item["name"], item["seconds"])
+        )
+        self.note("promised", name=item["name"])
+
+    async def do_gather(self, item: Item) -> Any:
+        if self.is_plain:
+            return [await self.do(each) for each in item["items"]]
+        return list(await asyncio.gather(*map(self.do, item["items"])))
+
+    async def do_race(self, item: Item) -> Any:
+        """Return the result of the first of several steps, or of all that came in time."""
+        if self.is_plain:
+            return await self.do_gather(item)
+        steps = [asyncio.create_task(self.do(each)) for each in item["items"]]
+        until = asyncio.FIRST_COMPLETED if item["first"] else asyncio.ALL_COMPLETED
+        try:
+            done, _ = await asyncio.wait(steps, timeout=item.get("timeout"), return_when=until)
+            return [each.result() for each in steps if each in done]
+        finally:
+            for each in steps:
+                each.cancel()
+
+    async def do_sleep(self, item: Item) -> None:
+        self.note("sleeps", name=item["name"], seconds=item["seconds"])
+        await _result(self.ctx.sleep(item["name"], item["seconds"]))
+
+    async def do_wait(self, item: Item) -> Any:
+        wait = functools.partial(self.ctx.wait_for_signal, item["name"], timeout=item.get("timeout"))
+        try:
+            if "signers" not in item:
+                return (await _result(wait())).value
+            verdict = await _result(wait(about={"cents": 5}, signers=distinct(item["signers"])))
+        except SignalTimeout:
+            return "late"
+        self.note("verdict", approved=verdict.approved, signers=set(verdict.sources), needed=item["signers"])
+        return [verdict.approved, sorted(verdict.sources)]
+
+    async def do_inbox(self, item: Item) -> Any:
+        inbox, messages = self.ctx.inbox(item["name"]), []
+        for _ in range(item["count"]):
+            try:
+                messages.append((await _result(inbox.get(timeout=item["timeout"]))).value)
+            except SignalTimeout:
+                messages.append("late")
+        return messages
+
+    async def do_call(self, item: Item) -> Any:
+        ctx, plans = self.ctx, item["plans"]
+        tasks = [app(self.version).tasks[kind] for kind in item["kinds"]]
+        task = tasks[0].using(name=item["name"])
+        try:
+            match item["how"]:
+                case "map":
+                    found = await _result(ctx.map(task, plans, return_exceptions=bool(item["catch"])))
+                    return ["failed" if isinstance(each, StepFailed) else each for each in found]
+                case "race":
+                    return await _result(ctx.race(tasks, plan=plans[0]))
+                case "submit":
+                    return str((await _result(ctx.submit(task, plan=plans[0]))).id)
+                case _:
+                    return await _result(ctx.call(task, plan=plans[0]))
+        except StepFailed:
+            if not item["catch"]:
+                raise
+            return "failed"
+
+    async def do_stream(self, item: Item) -> None:
+        for number in range(item["count"]):
+            await _result(self.ctx.stream([item["name"], number]))
+        if item["flush"]:
+            await _result(self.ctx.flush())
+
+    async def do_spend(self, item: Item) -> Any:
+        ctx, tokens = self.ctx, item["tokens"]
+
+        async def buy() -> int:
+            await pause(item["seconds"])
+            self.note("spending", tokens=tokens)
+            await _result((ctx.report_usage if self.is_plain else ctx.usage.report)(tokens=tokens))
+            self.note("spent", tokens=tokens)
+            return tokens
+
+        if self.is_plain:
+            return ctx.step(item["name"], lambda: _blocking(buy()))
+        if "reserve" not in item:
+            return await ctx.step(item["name"], buy)
+        async with ctx.reserve(tokens=item["reserve"]):
+            return await ctx.step(item["name"], buy)
+
+    async def do_give(self, item: Item) -> Any:
+        return item["value"]
+
+    async def do_fail(self, item: Item) -> None:
+        if "times" not in item:
+            raise PermanentError("it cannot be done")
+        if self.ctx.retry_count < item["times"]:
+            raise ConnectionError("not yet")
+
+    async def do_anew(self, item: Item) -> None:
+        if self.life == 0:
+            await _result(self.ctx.begin_anew(plan=self.rest, tenant=self.tenant, life=1))
