@@ -27,9 +27,14 @@ def limited(most: int) -> ExecutionPolicy:
     )
 
 
+async def create_budget(backend: Backend) -> None:
+    """Create a budget that is never spent."""
+    await backend.budget.create(BudgetCreate(budget_id=BUDGET, hard={"tokens": PLENTY}))
+
+
 async def fill_limited(backend: Backend, count: int, size: int, most: int) -> None:
     """Create executions with one quota and one budget."""
-    await backend.budget.create(BudgetCreate(budget_id=BUDGET, hard={"tokens": PLENTY}))
+    await create_budget(backend)
     one = ExecutionCreate(kind=KIND, lane=LANE, input=payload(size), policy=limited(most))
     for start in range(0, count, FILL_BATCH):
         batch = (one,) * min(FILL_BATCH, count - start)

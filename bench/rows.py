@@ -242,6 +242,10 @@ def _throughput(*, quick: bool) -> list[Row]:
             group="worker"),
         Row("worker_timed", "the same, tasks with a time limit", "worker", {**drain, "timeout": "5m"}, rate, ALL,
             group="worker"),
+        Row("worker_limited", "the same, tasks with a budget and a quota", "worker", {**drain, "limited": True}, rate,
+            ALL, group="worker"),
+        Row("worker_100", "the same without limits, 100 slots, 64 B", "worker", {**drain, "slots": 100, "size": 64},
+            rate, ALL, group="worker"),
         Row("worker_steps", "the same, tasks with three steps", "worker",
             {**drain, "tasks": tasks // 5, "steps": 3}, rate, ALL, group="worker"),
         Row("http_workers", "the same through a server and HTTP workers", "http_workers", {**drain, "workers": 2},
@@ -408,7 +412,12 @@ def _more_cpu(one: Figures, other: Figures) -> float:
 RATIOS: Final = (
     *(
         Ratio(f"drain with a budget and a quota / without, {store}", ("limited_1", store), ("drain_1", store),
-              _rate_ratio, ">= 0.5x")
+              _rate_ratio, ">= 0.8x")
+        for store in (SQLITE, VALKEY, POSTGRES)
+    ),
+    *(
+        Ratio(f"the same through the worker SDK, {store}", ("worker_limited", store), ("worker", store), _rate_ratio,
+              ">= 0.8x")
         for store in (SQLITE, VALKEY, POSTGRES)
     ),
     *(

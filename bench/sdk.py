@@ -12,7 +12,10 @@ import sys
 import time
 from typing import Any
 
+from msgspec.structs import replace
+
 from bench.drain import FILL_BATCH, LANE, payload
+from bench.limits import BUDGET, create_budget, limited as limited_policy
 from bench.measure import process_cpu_s, resident_bytes
 from bench.processes import serving
 from bench.stores import place
@@ -25,11 +28,16 @@ from flowfabric.contract.payloads import Payload
 from flowfabric.worker import App, Context, Worker
 
 REPORT_S = 0.003
+ROOM = 10_000
+"""Slots of a quota that is never full."""
 
 
-async def _fill(backend: Backend, tasks: int, size: int) -> None:
+async def _fill(backend: Backend, tasks: int, size: int, *, limited: bool = False) -> None:
     body = Payload(b'{"text":' + payload(size - 9).data + b"}")
     one = ExecutionCreate(kind=Kind("echo"), lane=LANE, input=body)
+    if limited:
+        await create_budget(backend)
+        one = replace(one, policy=limited_policy(ROOM))
     for start in range(0, tasks, FILL_BATCH):
         batch = (one,) * min(FILL_BATCH, tasks - start)
         await backend.execution.create_many(ExecutionCreateMany(executions=batch))
@@ -38,15 +46,22 @@ async def _fill(backend: Backend, tasks: int, size: int) -> None:
 class _Echo:
     """An app that counts its finished tasks.
 
-    The task returns its input or nothing, has a time limit or none, and keeps `steps` steps first.
+    The task returns its input or nothing, has a time limit or none, and keeps `steps` steps first. With
+    `limited` it has a quota and a budget, which have room for all slots.
     """
 
-    def __init__(self, *, returns: bool = True, timeout: str | None = None, steps: int = 0) -> None:
+    def __init__(
+        self, *, returns: bool = True, timeout: str | None = None, steps: int = 0, limited: bool = False
+    ) -> None:
         self.app = App("bench")
         self.done = 0
         self.news = asyncio.Event()
 
-        @self.app.task(name="echo", lane="bench", timeout=timeout)
+        limits: dict[str, Any] = (
+            {"max_running": ROOM, "budget": BUDGET, "estimate": {"tokens": 1_000}} if limited else {}
+        )
+
+        @self.app.task(name="echo", lane="bench", timeout=timeout, **limits)
         async def echo(ctx: Context, text: str) -> str | None:
             for number in range(steps):
                 await ctx.step(f"step {number}", len, text)
@@ -66,7 +81,7 @@ async def worker_drain(store: str, tasks: int, slots: int, size: int, **task: An
     echo = _Echo(**task)
     async with place(store) as where:
         backend = await connect(where.url)
-        await _fill(backend, tasks, size)
+        await _fill(backend, tasks, size, limited=task.get("limited", False))
         worker = Worker(backend, echo.app, concurrency=slots, lanes=["bench"])
         meter = where.meter().start()
         running = asyncio.create_task(worker.run())

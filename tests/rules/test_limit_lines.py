@@ -16,10 +16,10 @@ from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.limit import KindQuota, Waiter, need_of
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.states import LaneState
-from flowfabric.rules import execution, limit as rules, limit_lines
+from flowfabric.rules import admission, execution, limit as rules, limit_lines
+from flowfabric.rules.admission import Admit, Release
 from flowfabric.rules.auditing import audit
-from flowfabric.rules.limit_book import Admit, Book, Leave
-from flowfabric.rules.view import Asked, View
+from flowfabric.rules.limit_book import Book
 
 SEEDS = 25
 QUOTAS = ("a", "b")
@@ -67,13 +67,13 @@ class Town:
 
     def decide(self, rule: Callable[[Book], Any]) -> Any:
         """Decide in the book, and look whether it is right."""
-        view = View(self.book, self.now_ms, Asked(set(), {*EVERYTHING}), 64)
-        book = Book(view)
+        book = Book(self.book, self.now_ms, EVERYTHING)
         answer = rule(book)
-        calls, _ = book.call_up()
+        calls, _ = limit_lines.call_up(book)
         assert list(audit(book)) == []
-        book.write()
-        self.book = replace(self.book, documents=view.the(view.first).documents)
+        decision = book.decision()
+        kept = {key: data for key, data in self.book.documents.items() if key not in decision.drop}
+        self.book = replace(self.book, documents=kept | dict(decision.put))
         if calls:
             self.calls.append(calls)
         return answer
@@ -96,26 +96,28 @@ class Town:
             quota=None,
             estimate={},
         )
-        kept_out = self.decide(lambda book: book.admit(ask))
-        run.state = "running" if kept_out is None else "delayed"
-        if kept_out is not None:
-            run.until_ms = kept_out.again_at_ms
+        denial = self.decide(lambda book: admission.admit(book, ask))
+        run.state = "running" if denial is None else "delayed"
+        if denial is not None:
+            run.until_ms = denial.again_at_ms
             waiter = Waiter(run.id, run.until_ms)
-            self.decide(lambda book: limit_lines.join(book, kept_out.line, ask.line, waiter))
+            self.decide(lambda book: limit_lines.join(book, denial.line, ask.line, waiter))
 
     def end(self, run: Run) -> None:
         """End a lease: its run still has all that it was let in with, and is to run again."""
         run.state = "eligible"
         shares = self.decide(lambda book: book.holder(run.id)).shares
         assert {*shares} == {need.standing for need in run.needs}
-        assert self.decide(lambda book: book.leave(Leave(execution_id=run.id, lease_epoch=run.epoch)))
+        self.decide(lambda book: admission.release(book, Release(run.id, run.epoch)))
+        left = self.decide(lambda book: book.holder(run.id))
+        assert left is None or all(share.is_called for share in left.shares.values())
 
     def wake(self) -> None:
         """Have those look who were called together."""
         calls = self.calls.pop(0)
         found = [self._wakes(call) for call in calls]
         if gone := limit_lines.gone(calls, found):
-            self.decide(lambda book: [book.give_up(each) for each in gone])
+            self.decide(lambda book: admission.release_called(book, gone))
 
     def _wakes(self, call: limit_lines.Call) -> bool:
         run = next(run for run in self.runs if run.id == call.waiter.execution_id)

@@ -10,7 +10,8 @@ from flowfabric.contract import limits
 from flowfabric.contract.limit import Held, HeldBy, KindQuota, Need
 from flowfabric.contract.payloads import Payload
 from flowfabric.rules import limit as rules
-from flowfabric.rules.limit_book import Book, for_value, missing
+from flowfabric.rules.admission import for_value
+from flowfabric.rules.limit_book import Book
 
 
 def explain(
@@ -23,7 +24,7 @@ def explain(
     *,
     is_in_line: bool = False,
 ) -> tuple[Held, ...]:
-    """Say which limits would keep somebody out now, and who has their slots."""
+    """Say which limits would deny a run now, and which runs have their slots."""
     found: list[Held] = []
     known = book.holder(execution_id)
     if known is not None:
@@ -32,7 +33,7 @@ def explain(
         limit = book.limit(need.limit)
         if limit is None:
             if quota is None or not need.name.startswith("kind:"):
-                found.append(missing(need))
+                found.append(rules.missing(need.limit, need.name))
             continue
         need = for_value(need, limit, payload)
         standing = book.standing(need.standing)
@@ -48,7 +49,7 @@ def explain(
 
 
 def explain_pause(book: Book, execution_id: str, needs: Iterable[Need], payload: Payload) -> tuple[Held, ...]:
-    """Say which budgets somebody waits for that has paused because they refused it something."""
+    """Say which budgets a run waits for that has paused for a refused reservation."""
     known = book.holder(execution_id)
     if known is None or not known.wanted:
         return ()

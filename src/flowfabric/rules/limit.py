@@ -1,7 +1,7 @@
-"""What a limit lets through: slots, starts in a sliding window, and amounts that are reserved and used.
+"""The arithmetic of one limit: slots, starts in a sliding window, and amounts that are reserved and used.
 
-Pure functions of a definition and its standing. What must stay true: nobody starts past a hard limit, nor keeps more
-back, and no more start within any window than it says. What has been spent counts, also past the limit.
+Pure functions of a definition and its standing. What must stay true: no start or reservation passes a hard limit,
+and no window has more starts than the rate allows. Reported usage counts, also past the limit.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ class Room(msgspec.Struct, frozen=True):
     until_ms: int | None
     """When there will be more by itself, if that is known."""
     spendable: Amounts = {}
-    """What would be free if nobody ran: work that wants more fails or asks, and does not wait for it."""
+    """The free amounts if no run were active: a run that needs more fails or asks, instead of waiting."""
     asks: bool = False
     """One is enough to ask a person."""
 
     def for_how_many(self, estimate: Mapping[str, int]) -> int:
         """Return how many may start that are estimated so."""
         if any(max(1, estimate.get(each, 0)) > left for each, left in self.spendable.items()):
-            return 1 if self.asks else limits.CLAIM_TASKS_MAX  # they are let in to ask, or to fail
+            return 1 if self.asks else limits.CLAIM_TASKS_MAX  # they are claimed to ask, or to fail
         found = [self.slots] if self.slots is not None else []
         for dimension, free in self.free.items():
             each = estimate.get(dimension, 0)
@@ -47,7 +47,7 @@ def _slice_ms(limit: Limit) -> int:
 
 
 def at(limit: Limit, standing: Standing, now_ms: int) -> Standing:
-    """Return a standing as it is at an instant, without what has left the window or was used in former periods."""
+    """Return a standing as it is at an instant, without starts outside the window and usage of former periods."""
     if standing.starts:
         # One slice more than the window has, so that none is forgotten too early.
         oldest = (now_ms - limit.window_ms) // _slice_ms(limit)
@@ -87,7 +87,7 @@ def limit_from(name: str, quota: KindQuota, now_ms: int) -> Limit:
 
 
 def republished(limit: Limit, quota: KindQuota) -> Limit:
-    """Take over what a worker publishes, unless it is what was published before: somebody may have changed it since."""
+    """Take over a worker's quota if it is new; an unchanged one leaves an operator's changes alone."""
     if limit.published == quota:
         return limit
     return replace(
@@ -102,7 +102,7 @@ def republished(limit: Limit, quota: KindQuota) -> Limit:
 
 
 def recount(before: Limit, after: Limit, standing: Standing, now_ms: int) -> Standing:
-    """Count what has started in the slices of another window; none of it leaves that one too early."""
+    """Count the starts in the slices of another window; none of it leaves that one too early."""
     starts: dict[int, int] = {}
     for number, count in standing.starts.items():
         at_ms = min(now_ms, (number + 1) * _slice_ms(before) - 1)
@@ -112,7 +112,7 @@ def recount(before: Limit, after: Limit, standing: Standing, now_ms: int) -> Sta
 
 
 def taken(limit: Limit, standings: Iterable[Standing]) -> Amounts:
-    """Return how much is taken of what a limit bounds, at most in one of its standings."""
+    """Return the highest usage of each bounded dimension over the standings of a limit."""
     found: Amounts = {}
     for standing in standings:
         if limit.concept == "budget":
@@ -152,7 +152,7 @@ def _next_start_ms(limit: Limit, standing: Standing) -> int | None:
 
 
 def room(limit: Limit, standing: Standing, now_ms: int) -> Room:
-    """Return how much there is room for; those called from its lines have theirs, and may wait behind its gate."""
+    """Return the room in a limit; called runs count as room, because they may wait behind its gate."""
     slots: list[int] = []
     until: list[int | None] = []
     if limit.max_running is not None:
@@ -177,7 +177,7 @@ def room(limit: Limit, standing: Standing, now_ms: int) -> Room:
 
 
 def asks_for(limit: Limit, standing: Standing, dimension: str) -> str:
-    """Name what a person is asked once: to raise a limit in a period."""
+    """Name the question to a person, which comes once for each hard limit and period."""
     return f"{dimension} {limit.hard[dimension]} {standing.period_began_ms}"
 
 
@@ -191,7 +191,7 @@ def _free(limit: Limit, standing: Standing, dimension: str) -> int:
 
 
 def closed(limit: Limit, standing: Standing) -> int:
-    """Return until when nobody starts, whatever there is room for."""
+    """Return the end of a pause or back-off, during which no run starts."""
     return max(limit.closed_until_ms, standing.closed_until_ms)
 
 
@@ -207,16 +207,16 @@ def behind(limit: Limit, standing: Standing) -> Held:
     )
 
 
-def gone(key: str) -> Held:
-    """Say that a limit is not defined any more, of which only the key is known."""
+def missing(key: str, name: str = "") -> Held:
+    """Describe a limit that is not defined."""
     concept: LimitConcept = "budget" if key.startswith("b") else "quota"
-    return Held(reason=HeldBy.MISSING, concept=concept, name="")
+    return Held(reason=HeldBy.MISSING, concept=concept, name=name)
 
 
 def refusal(
     limit: Limit, standing: Standing, estimate: Mapping[str, int], now_ms: int, *, is_new: bool = True
 ) -> Held | None:
-    """Say why somebody with this estimate may not start now; None if it may. `is_new`: it has not run before."""
+    """Say why a run with this estimate may not start now; None if it may. `is_new`: it has not run before."""
     closed_until_ms = closed(limit, standing)
     if closed_until_ms > now_ms:
         return Held(reason=HeldBy.RATE, concept=limit.concept, name=limit.name, until_ms=closed_until_ms)
@@ -228,7 +228,7 @@ def refusal(
             used=standing.running,
             maximum=limit.max_running,
         )
-    # Who was called starts soon.
+    # Called runs start soon.
     started = sum(standing.starts.values()) + standing.called
     if limit.max_starts is not None and started >= limit.max_starts and counts_start(limit, is_new=is_new):
         return Held(
@@ -271,33 +271,39 @@ def counts_start(limit: Limit, *, is_new: bool) -> bool:
 
 
 def enter(
-    limit: Limit, standing: Standing, estimate: Mapping[str, int], now_ms: int, *, is_new: bool = True
+    limit: Limit,
+    standing: Standing,
+    estimate: Mapping[str, int],
+    now_ms: int,
+    *,
+    is_new: bool = True,
+    runs: int = 1,
 ) -> Standing:
-    """Let somebody start that was not refused."""
+    """Count the start of runs with the same estimate."""
+    if not runs:
+        return standing
     starts = standing.starts
     if limit.max_starts is not None and counts_start(limit, is_new=is_new):
         number = now_ms // _slice_ms(limit)
-        starts = {**starts, number: starts.get(number, 0) + 1}
+        starts = {**starts, number: starts.get(number, 0) + runs}
+    reserved = {dimension: runs * amount for dimension, amount in of_budget(limit, estimate).items()}
     return replace(
-        standing,
-        running=standing.running + 1,
-        starts=starts,
-        reserved=add(standing.reserved, of_budget(limit, estimate)),
+        standing, running=standing.running + runs, starts=starts, reserved=add(standing.reserved, reserved)
     )
 
 
 def leave(standing: Standing, share: Share) -> Standing:
-    """Take back a slot and what is left of its reservation."""
+    """Take back a slot and the rest of its reservation."""
     return replace(
         standing,
         running=standing.running - 1,
         called=standing.called - share.is_called,
-        reserved=subtract(standing.reserved, share.reserved),
+        reserved=subtract(standing.reserved, share.reserved) if share.reserved else standing.reserved,
     )
 
 
 def reserve(limit: Limit, standing: Standing, amounts: Mapping[str, int]) -> Standing | Held:
-    """Keep more back for somebody who runs, or nothing."""
+    """Reserve more for an active run, or nothing."""
     for dimension, amount in of_budget(limit, amounts).items():
         if dimension in limit.hard and _free(limit, standing, dimension) < amount:
             return _over(limit, standing, dimension, amount)
@@ -307,7 +313,7 @@ def reserve(limit: Limit, standing: Standing, amounts: Mapping[str, int]) -> Sta
 def spend(
     limit: Limit, standing: Standing, reserved: Mapping[str, int], usage: Mapping[str, int]
 ) -> tuple[Standing, Amounts]:
-    """Use amounts, first out of what is reserved; return what is left of that."""
+    """Use amounts, first out of the reservation; return its rest too."""
     counted = of_budget(limit, usage)
     covered = {dimension: min(amount, reserved.get(dimension, 0)) for dimension, amount in counted.items()}
     spent = replace(standing, used=add(standing.used, counted), reserved=subtract(standing.reserved, covered))
@@ -356,6 +362,5 @@ def add(amounts: Mapping[str, int], more: Mapping[str, int]) -> Amounts:
 
 
 def subtract(amounts: Mapping[str, int], less: Mapping[str, int]) -> Amounts:
-    """Subtract amounts by dimension; what comes to nothing is left out."""
-    left = {each: amounts[each] - less.get(each, 0) for each in amounts}
-    return {each: amount for each, amount in left.items() if amount}
+    """Subtract amounts by dimension; zeros are left out."""
+    return {each: left for each, amount in amounts.items() if (left := amount - less.get(each, 0))}

@@ -1,9 +1,9 @@
-"""Lines: who waits for room in a limit that nothing but its own value, or its own need, keeps full.
+"""Lines: runs that wait for a limit outside their queue, such as for one value of a `per` argument.
 
-An execution that a limit keeps out goes back to where claims find it, behind a gate that they shun. Where that gate
-stands before others that have room, it waits in a line instead, delayed, and is called when there is room for it. What
-must stay true: after each decision about a limit, nobody is left in line for whom it has room; and who waits is delayed
-until an instant at which it looks by itself, so that a call that is lost makes it late and no more.
+A denied run usually goes back to its queue, behind a gate that claims skip. Where that gate would hold up runs with
+room, the run is delayed and joins a line. It is called when there is room: a slot is kept for it, and it is woken.
+What must stay true: after a decision about a limit, no run with room is left in its lines; and every delay ends by
+itself, so that a lost call only makes a run late.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _PIECE: Final = msgspec.msgpack.Decoder(tuple[Waiter, ...])
 
 
 class Call(msgspec.Struct, frozen=True):
-    """Somebody in line who is to look."""
+    """A run in line that is to be woken."""
 
     waiter: Waiter
     at_ms: int = 0
@@ -39,7 +39,7 @@ class Call(msgspec.Struct, frozen=True):
 
 
 def name_of(priority: int, estimate: Mapping[str, int]) -> str:
-    """Name a line: the most urgent one comes first, and who needs much holds up nobody who needs less."""
+    """Name a line: the most urgent one comes first, and large estimates do not hold up small ones."""
     return f"{priority:04}{size_of(estimate)}"
 
 
@@ -48,7 +48,7 @@ def _piece(key: str, name: str, number: int) -> DocumentKey:
 
 
 def head(book: Book, key: str, name: str) -> Waiter | None:
-    """Return who is first in a line; None when nobody waits there."""
+    """Return the first run in a line; None when it is empty."""
     line = book.standing(key).lines.get(name)
     if line is None:
         return None
@@ -74,7 +74,7 @@ def _step_out(book: Book, key: str, name: str) -> None:
 
 
 def join(book: Book, key: str, name: str, waiter: Waiter) -> None:
-    """Have somebody wait at the end of a line; who is first already stays there."""
+    """Put a run at the end of a line; the first one keeps its place."""
     first = head(book, key, name)
     line = book.standing(key).lines.get(name, Line())
     is_first = first is not None and first.execution_id == waiter.execution_id
@@ -94,14 +94,14 @@ def is_behind(book: Book, key: str, name: str, execution_id: ExecutionId) -> boo
 
 
 def passed(book: Book, key: str, name: str, execution_id: ExecutionId) -> None:
-    """Take somebody out of a line who was first there and has been let in."""
+    """Take an admitted run out of a line, if it is first there."""
     first = head(book, key, name)
     if first is not None and first.execution_id == execution_id:
         _step_out(book, key, name)
 
 
-def look_again_at(book: Book, key: str, held: Held | None) -> int:
-    """Return until when somebody is delayed who joins the lines of a standing."""
+def delay_until_ms(book: Book, key: str, held: Held | None) -> int:
+    """Return the end of the delay of a run that joins the lines of a standing."""
     waiting = sum(line.end - line.first for line in book.standing(key).lines.values())
     if not waiting and held is not None and held.until_ms is not None:
         return max(held.until_ms, book.now_ms + 1)
@@ -111,8 +111,8 @@ def look_again_at(book: Book, key: str, held: Held | None) -> int:
 # Calling ------------------------------------------------------------------------------------------------------------
 
 
-def look_ahead(book: Book, keys: Iterable[str]) -> list[Waiter]:
-    """Have the first and last parts of all lines of some standings loaded together; return who comes first in them."""
+def load_ends(book: Book, keys: Iterable[str]) -> list[Waiter]:
+    """Load the first and last pieces of all lines of some standings together; return the runs of the first pieces."""
     found = [(key, name, line) for key in keys for name, line in book.standing(key).lines.items()]
     book.need(_piece(key, name, number) for key, name, line in found for number in (line.first, line.end))
     return [
@@ -124,10 +124,16 @@ def look_ahead(book: Book, keys: Iterable[str]) -> list[Waiter]:
     ]
 
 
-def call_up(book: Book, keys: Sequence[str]) -> tuple[tuple[Call, ...], Sequence[str]]:
-    """Keep slots for those who are first, as far as there is room; return who they are, and where there may be more."""
+def call_up(book: Book) -> tuple[tuple[Call, ...], Sequence[str]]:
+    """Keep slots for the first runs in the lines of the touched standings, as far as there is room.
+
+    Returns the calls, whose number is bounded, and the standings that may have more runs to call.
+    """
+    keys = sorted(key for key in book.touched if book.standing(key).lines)
+    if not keys:
+        return (), ()
     calls: list[Call] = []
-    first_ones = look_ahead(book, keys)[: limits.CALLED_AT_ONCE_MAX]
+    first_ones = load_ends(book, keys)[: limits.CALLED_AT_ONCE_MAX]
     book.need((DocumentKind.HOLDER, execution_uuid(each.execution_id)) for each in first_ones)
     for at, key in enumerate(keys):
         if len(calls) >= limits.CALLED_AT_ONCE_MAX:
@@ -147,7 +153,7 @@ def call_up(book: Book, keys: Sequence[str]) -> tuple[tuple[Call, ...], Sequence
                     continue
                 at_ms = held.until_ms
                 if at_ms is not None and at_ms != first.until_ms:
-                    # There will be room by itself, and nobody else may be there to notice it.
+                    # There will be room by itself, and no other decision may notice it.
                     join(book, key, name, replace(first, until_ms=at_ms))
                     calls.append(Call(first, at_ms))
                 break
@@ -155,17 +161,17 @@ def call_up(book: Book, keys: Sequence[str]) -> tuple[tuple[Call, ...], Sequence
 
 
 def _refusal(book: Book, key: str, waiter: Waiter) -> Held | None:
-    """Say why there is no room for somebody in line; None if there is."""
+    """Say why there is no room for a run in line; None if there is."""
     limit, standing = book.limit_of(key), book.standing(key)
     if limit is None:
-        # One is enough to define a task's quota again. Budgets are defined by somebody.
+        # One is enough to define a task's quota again. Budgets are created explicitly.
         is_on_its_way = standing.called > 0 or key.startswith("b")
-        return rules.gone(key) if is_on_its_way else None
+        return rules.missing(key) if is_on_its_way else None
     return rules.refusal(limit, standing, waiter.estimate, book.now_ms, is_new=waiter.is_new)
 
 
 def _is_to_act(book: Book, key: str, held: Held) -> bool:
-    """Say whether somebody who finds a budget spent is to fail, or to ask a person, instead of waiting."""
+    """Say whether a run at a spent budget fails or asks a person, instead of waiting."""
     limit, standing = book.limit_of(key), book.standing(key)
     if limit is None or held.on_hard_limit != "ask":
         return held.on_hard_limit == "fail"
@@ -173,7 +179,7 @@ def _is_to_act(book: Book, key: str, held: Held) -> bool:
 
 
 def _has_place(book: Book, key: str, execution_id: ExecutionId) -> bool:
-    """Say whether somebody in line was called or let in already: who looks by itself may be there several times."""
+    """Say whether a run in line is already called or admitted; one whose delay ended may have joined again."""
     known = book.holder(execution_id)
     if known is None:
         return False
@@ -206,14 +212,14 @@ def _keep_slot(book: Book, key: str, waiter: Waiter) -> None:
 
 
 def gone(calls: Sequence[Call], found: Sequence[bool]) -> list[ExecutionId]:
-    """Return who does not need the slot that was kept for it; `found` says for each call whether it still waited."""
-    heard = list(zip(calls, found, strict=True))
-    looks = {call.waiter.execution_id for call, waits in heard if waits and not call.at_ms}
-    return [each for call, waits in heard if not waits and (each := call.waiter.execution_id) not in looks]
+    """Return the runs that do not need their kept slots; `found` says for each call whether it still waited."""
+    results = list(zip(calls, found, strict=True))
+    woken = {call.waiter.execution_id for call, waits in results if waits and not call.at_ms}
+    return [each for call, waits in results if not waits and (each := call.waiter.execution_id) not in woken]
 
 
 def wake(loaded: Loaded, call: Call, now_ms: int) -> Decision[Any]:
-    """Let somebody look who was called, unless it no longer waits; the reply says whether it does."""
+    """Wake a called run, unless it no longer waits; the reply says whether it does."""
     record = loaded.record
     is_delayed = record.state.eligibility_state is EligibilityState.NOT_ELIGIBLE_UNTIL_TIME
     if not is_delayed or record.not_before_ms != call.waiter.until_ms:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from flowfabric.backends.clock import ManualClock
-from flowfabric.backends.composed import implied_limits
+from flowfabric.backends.composed.limits import implied
 from flowfabric.backends.sqlite.rows import Snapshot
 from flowfabric.backends.sqlite.writer import Transaction, Writer
 from flowfabric.contract import ids
@@ -141,7 +141,7 @@ async def test_nobody_is_leased_to_a_caller_that_left(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A lease whose caller was cancelled while it was being given is handed back at once."""
-    monkeypatch.setattr(implied_limits, "LOOK_AGAIN_S", 3_600.0)
+    monkeypatch.setattr(implied, "FRESH_FOR_S", 3_600.0)
     async with opened(tmp_path / "store.db") as store:
         assert await claim(store) == ()  # it knows by now that there are no limits
         execution_id = await create(store)
@@ -172,7 +172,7 @@ async def test_a_caller_that_comes_again_keeps_its_lease(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A claim that is given up while it is carried out, and repeated with its id, gets leases that it keeps."""
-    monkeypatch.setattr(implied_limits, "LOOK_AGAIN_S", 3_600.0)
+    monkeypatch.setattr(implied, "FRESH_FOR_S", 3_600.0)
     async with opened(tmp_path / "store.db") as store:
         assert await claim(store) == ()
         await create(store)

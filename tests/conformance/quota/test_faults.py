@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from flowfabric.backends.composed import admission, admissions, implied_limits
+from flowfabric.backends.composed.limits import admission, admissions, implied
 from flowfabric.backends.deciding import Asked
 from flowfabric.contract import limits
 from flowfabric.contract.errors import FlowFabricError, OutcomeUnknown, Refused, Unavailable
@@ -203,9 +203,9 @@ async def test_clocks_apart(world: World, ahead_ms: int) -> None:
         await world.create(policy=policy(quota=KindQuota(max_running=CAP)))
     leases = (await process.lease.claim(claiming())).leases
     assert len(leases) == CAP
-    book = process.decided.admissions.of("default").books
+    book = process.decided.admissions.of("default").book
     await book.check()
-    holders = await book.ask(lambda found: found.holders())
+    holders = await book.decide(lambda found: found.holders())
     assert len(holders) == CAP
     assert all(holder.check_at_ms > world.now_ms + ahead_ms for holder in holders)
     assert (await process.lease.claim(claiming())).leases == ()
@@ -216,7 +216,7 @@ async def test_clocks_apart(world: World, ahead_ms: int) -> None:
 
 async def test_the_book_does_not_answer(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """Claims of work without limits wait but a moment for a partition that hangs, and not each time."""
-    monkeypatch.setattr(implied_limits, "ANSWERED_WITHIN_S", 0.01)
+    monkeypatch.setattr(implied, "READ_WITHIN_S", 0.01)
     hangs = asyncio.Event()
     asked = 0
 
@@ -229,7 +229,7 @@ async def test_the_book_does_not_answer(world: World, monkeypatch: pytest.Monkey
     process = Meddled(world.backend, hang)
     await process.lease.claim(claiming())
     hangs.set()
-    process.decided.admissions.of("default").forget()
+    process.decided.admissions.of("default").implied.expire()
     for _ in range(3):
         execution_id = await world.create()
         (lease,) = (await process.lease.claim(claiming())).leases
@@ -240,7 +240,7 @@ async def test_the_book_does_not_answer(world: World, monkeypatch: pytest.Monkey
 async def test_what_a_process_has_forgotten(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """A process that forgets what it knows of limits, and of those it let in, keeps to them and gives slots back."""
     monkeypatch.setattr(admissions, "BOOKS_MAX", 1)
-    monkeypatch.setattr(admission, "HELD_MAX", 1)
+    monkeypatch.setattr(admission, "ADMITTED_MAX", 1)
     process = Process(world.backend)
     for namespace in ("a", "b"):
         await world.quota.create(quota_id="namespace", namespace=namespace, max_running=CAP)
@@ -264,15 +264,15 @@ async def test_fsck_finds_what_does_not_add_up(world: World) -> None:
     await world.budget.create(budget_id="b", hard={"tokens": 60})
     lease = await world.leased(policy=LIMITED)
     await world.budget.spend(lease, usage={"tokens": 10})
-    books = Process(world.backend).decided.admissions.of("default").books
+    shared = Process(world.backend).decided.admissions.of("default").book
     quota, budget = key_of("quota", "kind:k"), key_of("budget", "b")
 
     async def fault(key: str, **changes: Any) -> set[str]:
         """Spoil a standing, look what is found, and mend it."""
-        before: Standing = await books.ask(lambda book: book.standing(key))
-        await books.ask(lambda book: book.stand(key, replace(before, **changes)))
+        before: Standing = await shared.decide(lambda book: book.standing(key))
+        await shared.decide(lambda book: book.stand(key, replace(before, **changes)))
         findings = (await world.backend.maintenance.fsck()).findings
-        await books.ask(lambda book: book.stand(key, before))
+        await shared.decide(lambda book: book.stand(key, before))
         return {finding.message for finding in findings}
 
     assert await fault(quota, running=3) == {

@@ -1,4 +1,4 @@
-"""What becomes of work that was leased and is not answered with: it waits, fails, or asks a person; and is counted."""
+"""A denied run gives up its lease: it waits, fails, or asks a person. Metrics count the denials."""
 
 from __future__ import annotations
 
@@ -18,31 +18,31 @@ from flowfabric.contract.limit_words import told
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.states import FailureClass
 from flowfabric.contract.suspension import REJECTION_FAILS, Suspend, SuspensionReason, WaitpointCreate
-from flowfabric.rules.limit_book import KeptOut
+from flowfabric.rules.admission import Denial
 from flowfabric.rules.undo_claim import turn_back
 
 
-async def refuse(decided: Decided, lease: Lease, kept_out: KeptOut) -> bool:
-    """Do what the limits say; where that fails, the lease runs out. Return whether it waits."""
+async def deny(decided: Decided, lease: Lease, denial: Denial) -> bool:
+    """End the lease of a denied run; if that fails, it expires. Return whether the run went back to wait."""
     with suppress(Refused):
-        for each in kept_out.held:
+        for each in denial.held:
             if each.on_hard_limit == "fail":
                 await _fail(decided, lease, each)
                 return False
             if each.on_hard_limit == "ask":
-                with suppress(Refused):  # without a secret nobody can be asked
+                with suppress(Refused):  # approvals need a secret
                     await _ask(decided, lease, each)
                     return False
-        if kept_out.held and kept_out.again_at_ms is not None and not kept_out.line:
+        if denial.held and denial.again_at_ms is not None and not denial.line:
             await decided.stores["execution"].delay(
                 ExecutionDelay(
-                    execution_id=lease.execution_id, fence=lease.fence, delay_until_ms=kept_out.again_at_ms
+                    execution_id=lease.execution_id, fence=lease.fence, delay_until_ms=denial.again_at_ms
                 )
             )
             return False
         await decided.decide(
             lease.execution_id,
-            lambda loaded, now_ms: turn_back(loaded, lease.fence, now_ms, kept_out.again_at_ms),
+            lambda loaded, now_ms: turn_back(loaded, lease.fence, now_ms, denial.again_at_ms),
             fence=lease.fence,
         )
         return True
@@ -62,7 +62,7 @@ async def _fail(decided: Decided, lease: Lease, held: Held) -> None:
 
 
 async def _ask(decided: Decided, lease: Lease, held: Held) -> None:
-    """Have it wait for an approval: whoever gives it raises the limit before."""
+    """Suspend a run until a person has raised the limit and approved."""
     key = f"budget {held.name}: {held.maximum} {held.dimension}"
     store = decided.stores["suspension"]
     about = Payload(msgspec.json.encode(f"{told(held)}. Raise the limit, then approve."))
@@ -81,7 +81,7 @@ async def _ask(decided: Decided, lease: Lease, held: Held) -> None:
 
 
 def count_held(held: Iterable[Held]) -> None:
-    """Count each limit that kept an execution out."""
+    """Count each limit that denied a run."""
     from flowfabric.telemetry import metrics  # noqa: PLC0415 -- programs that only submit do without
 
     for each in held:

@@ -1,0 +1,304 @@
+"""Claims in one namespace: the store leases runs, then their limits admit or deny them.
+
+Leasing comes first, so that every holder of a limit has a lease whose end can be read. What must stay true: a claim
+returns no lease with limits that the book has not admitted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import OrderedDict
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from flowfabric.backends.claim_ids import Asking, ClaimIds
+from flowfabric.backends.composed.limits.book import (
+    RELEASED_WITHIN_S,
+    AdmitRequest,
+    Request,
+    Rooms,
+    SharedBook,
+    wants_of_runs,
+)
+from flowfabric.backends.composed.limits.denials import count_held, deny
+from flowfabric.backends.composed.limits.gates import POLL_S, Gates, StoreClaim
+from flowfabric.backends.composed.limits.implied import ImpliedLimits
+from flowfabric.backends.composed.limits.lines import Lines, Spawn
+from flowfabric.backends.deciding import Decided
+from flowfabric.contract import limits
+from flowfabric.contract.errors import FlowFabricError
+from flowfabric.contract.gates import GATE
+from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.lease import Lease, LeaseClaim, LeaseRelease, LeasesClaimed
+from flowfabric.contract.limit import Need
+from flowfabric.deadlines import within
+from flowfabric.rules import admission as rules, limit_lines
+from flowfabric.rules.admission import Admit, Denial, Release
+from flowfabric.rules.limit_book import Book
+
+DENIED_MAX: Final = 8
+"""How often one claim leases again, without a pause, after all its leases were denied."""
+LINED_UP_MAX: Final = 64
+"""How often it does so besides because runs went into lines, and how many runs it leases at a time in the end."""
+ADMITTED_MAX: Final = 65_536
+DRAIN_AFTER: Final = 4
+"""Admissions in quick succession, without a denial, after which releases wait for the next one."""
+HANDED_BACK_WITHIN_S: Final = 5.0
+"""How long a cancelled claim takes at most to hand its leases back."""
+
+Denials = dict[ExecutionId, Denial]
+
+
+class Admitted(NamedTuple):
+    """The limits of a run that this process has admitted."""
+
+    book: str
+    needs: tuple[Need, ...]
+
+
+class _Pending(NamedTuple):
+    """Leases whose admission is queued."""
+
+    leases: Sequence[Lease]
+    runs: dict[ExecutionId, Admit]
+    """The ones with limits."""
+    request: Request | None
+    """None: the book is not needed."""
+
+
+class Admission:
+    """The limits of one namespace, as one process applies them."""
+
+    def __init__(
+        self,
+        decided: Decided,
+        name: str,
+        admitted: OrderedDict[ExecutionId, Admitted],
+        with_implied: set[str],
+        spawn: Spawn,
+    ) -> None:
+        """`name` is the book's. `admitted` and `with_implied`, the books with implied limits, span all namespaces."""
+        self._decided: Final = decided
+        self._name: Final = name
+        self._admitted: Final = admitted
+        self._with_implied: Final = with_implied
+        self.book: Final = SharedBook(decided, name, self._observe)
+        self.implied: Final = ImpliedLimits(self.book)
+        self._gates: Final = Gates(self.book, self.implied, self.refresh)
+        self._lines: Final = Lines(decided, self.book, spawn)
+        self._claim_ids: Final = ClaimIds()
+        self._streak = 0
+        self.books: Final = self.book
+        self.forget: Final = self.implied.expire
+        self._streak_ends_at = 0.0
+
+    async def refresh(self) -> None:
+        """Read the implied limits again."""
+        for gone in await self.implied.refresh():
+            self._gates.open(gone)
+        if self.implied:
+            self._with_implied.add(self._name)
+        else:
+            self._with_implied.discard(self._name)
+
+    def _observe(self, rooms: Rooms, calls: tuple[limit_lines.Call, ...]) -> None:
+        self._gates.update(rooms)
+        self._lines.call(calls)
+
+    # Claiming -----------------------------------------------------------------------------------------------------
+
+    async def claim(self, store_claim: StoreClaim, command: LeaseClaim) -> LeasesClaimed:
+        """Lease runs, and return the admitted ones."""
+        asking = self._claim_ids.ask(command)
+        if self._lines.joined:
+            await self._lines.settled()
+        began = time.monotonic()
+        if self._gates or self._gates.granted:
+            command.check()
+            await self.book.settled()  # earlier releases make room for this claim
+            if command.claim_id in self._gates.granted and (leases := await self._repeat(command)):
+                return LeasesClaimed(leases=leases)
+            return await self._claim_until_admitted(store_claim, command, asking, began, None)
+        if began >= self.implied.fresh_until:
+            # Before the lease: nothing is awaited between a lease without limits and its answer.
+            await self.refresh()
+        claimed = await store_claim(command)
+        # An implied limit may have come while the claim waited.
+        if self._name not in self._with_implied and time.monotonic() < self.implied.fresh_until:
+            for lease in claimed.leases:
+                if GATE in lease.route:
+                    break
+            else:  # no lease has limits
+                if len(asking.take(claimed.leases)) == len(claimed.leases):
+                    return claimed
+        return await self._claim_until_admitted(store_claim, command, asking, began, claimed.leases)
+
+    async def _claim_until_admitted(
+        self,
+        store_claim: StoreClaim,
+        command: LeaseClaim,
+        asking: Asking,
+        began: float,
+        leases: tuple[Lease, ...] | None,
+    ) -> LeasesClaimed:
+        """Admit the first `leases`, if there are any yet, and lease again while all are denied."""
+        until = began + command.wait_ms / 1_000
+        most, denied, lined_up = command.max_tasks, 0, 0
+        while True:
+            if leases is None and self._gates:
+                leases = await self._gates.claim(store_claim, replace(command, max_tasks=most), until)
+            elif leases is None:
+                left_ms = max(0, int((until - time.monotonic()) * 1_000))
+                leases = (await store_claim(replace(command, wait_ms=left_ms, max_tasks=most))).leases
+            joined = self._lines.joined
+            if leases and (admitted := await self._admit_claimed(command, asking, leases)):
+                return LeasesClaimed(leases=admitted)
+            if self._lines.joined > joined and lined_up < LINED_UP_MAX:
+                # Runs in line are out of the way of the runs behind them.
+                lined_up += 1
+                most = min(2 * most, LINED_UP_MAX)
+            elif leases:
+                denied += 1
+            if time.monotonic() >= until and (not leases or denied > DENIED_MAX):
+                return LeasesClaimed(leases=())
+            if denied > DENIED_MAX:
+                await asyncio.sleep(POLL_S)  # other processes take the room each time
+            leases = None
+
+    async def _repeat(self, command: LeaseClaim) -> tuple[Lease, ...]:
+        """Return the live leases that a repeated claim got behind a gate."""
+        granted = self._gates.granted[command.claim_id]
+        found = await asyncio.gather(*(self.book.lease_of(lease.execution_id) for lease in granted))
+        live = [
+            lease
+            for lease, now in zip(granted, found, strict=True)
+            if now is not None and now[0] == lease.lease_epoch
+        ]
+        return await self.admit(live, command.worker_instance)
+
+    async def _admit_claimed(
+        self, command: LeaseClaim, asking: Asking, leases: Sequence[Lease]
+    ) -> tuple[Lease, ...]:
+        """Admit the leases of a claim. If the claim is cancelled meanwhile, finish that and hand them back."""
+        worker, most = command.worker_instance, command.max_tasks
+        is_fresh = time.monotonic() < self.implied.fresh_until
+        pending = self._submit(leases, worker, most) if is_fresh else None
+        finishing: asyncio.Task[tuple[Lease, ...]] | None = None
+
+        def finish() -> asyncio.Task[tuple[Lease, ...]]:
+            work = self._finish(pending) if pending is not None else self.admit(leases, worker, most)
+            return asyncio.create_task(work)
+
+        try:
+            # The usual case needs no task of its own.
+            if pending is not None and await _is_all_admitted(pending):
+                return asking.take(self._note_admitted(pending, {}))
+            finishing = finish()
+            return asking.take(await asyncio.shield(finishing))
+        except asyncio.CancelledError:
+            with suppress(FlowFabricError, TimeoutError):
+                async with within(HANDED_BACK_WITHIN_S):
+                    unheard = map(LeaseRelease.unheard, asking.give_up(await (finishing or finish())))
+                    await asyncio.gather(*map(self._decided.stores["lease"].release, unheard))
+            raise
+
+    # Admitting ----------------------------------------------------------------------------------------------------
+
+    async def admit(
+        self, leases: Sequence[Lease], worker: str, most: int = limits.CLAIM_TASKS_MAX
+    ) -> tuple[Lease, ...]:
+        """Return at most `most` leases that their limits admit; the others go back."""
+        if leases and time.monotonic() >= self.implied.fresh_until:
+            await self.refresh()
+        return await self._finish(self._submit(leases, worker, most))
+
+    def _submit(self, leases: Sequence[Lease], worker: str, most: int) -> _Pending:
+        runs = {lease.execution_id: run for lease in leases if (run := self.implied.run_of(lease, worker))}
+        rule = partial(self._admit_each, leases, runs, most)
+        if len(leases) > most:
+            request = Request(rule, wants_of_runs([*runs.values()]))
+        else:
+            request = AdmitRequest(rule, [*runs.values()]) if runs else None
+        return _Pending(leases, runs, request and self.book.submit(request))
+
+    def _admit_each(
+        self, leases: Sequence[Lease], runs: dict[ExecutionId, Admit], most: int, book: Book
+    ) -> Denials:
+        """Decide run by run, where the book could not admit all at once."""
+        limit_lines.load_ends(book, {need.standing for run in runs.values() for need in run.needs})
+        denials: Denials = {}
+        for at, lease in enumerate(leases):
+            if at - len(denials) >= most:
+                denials[lease.execution_id] = Denial()
+            elif (run := runs.get(lease.execution_id)) and (denial := rules.admit(book, run)):
+                denials[lease.execution_id] = denial
+        self.implied.note_per(book.per())
+        return denials
+
+    async def _finish(self, pending: _Pending) -> tuple[Lease, ...]:
+        """Wait for the book's decision, put the denied runs back, and return the other leases."""
+        leases, runs, request = pending
+        try:
+            denials: Denials = (request and await request.outcome()) or {}
+        except FlowFabricError:
+            if others := await self._hold_back(pending):
+                return others
+            raise
+        admitted = self._note_admitted(pending, denials)
+        denied = [(lease, denials[lease.execution_id]) for lease in leases if lease.execution_id in denials]
+        for lease, denial in denied:
+            count_held(denial.held)
+            if denial.held:
+                self._gates.close(lease, runs[lease.execution_id], denial)
+        waits = await asyncio.gather(*(deny(self._decided, lease, denial) for lease, denial in denied))
+        delayed = (each for each, is_waiting in zip(denied, waits, strict=True) if is_waiting)
+        await self._lines.join(
+            [(runs[lease.execution_id], denial) for lease, denial in delayed if denial.line]
+        )
+        return admitted
+
+    def _note_admitted(self, pending: _Pending, denials: Denials) -> tuple[Lease, ...]:
+        for execution_id, run in pending.runs.items():
+            if execution_id not in denials:
+                self._admitted[execution_id] = Admitted(self._name, run.needs)
+        while len(self._admitted) > ADMITTED_MAX:  # other processes have ended them
+            self._admitted.popitem(last=False)
+        now = time.monotonic()
+        self._streak = self._streak + 1 if now < self._streak_ends_at and not denials else 0
+        self._streak_ends_at = now + RELEASED_WITHIN_S
+        return tuple([lease for lease in pending.leases if lease.execution_id not in denials])
+
+    async def _hold_back(self, pending: _Pending) -> tuple[Lease, ...]:
+        """Put runs with limits back while the book is away; return the other leases."""
+        limited = [lease for lease in pending.leases if lease.execution_id in pending.runs]
+        for lease in limited:
+            self._gates.close_unread(lease, pending.runs[lease.execution_id])
+        with suppress(FlowFabricError, TimeoutError):
+            async with within(HANDED_BACK_WITHIN_S):
+                await asyncio.gather(*(deny(self._decided, lease, Denial()) for lease in limited))
+        return tuple(lease for lease in pending.leases if lease.execution_id not in pending.runs)
+
+    # Releasing ----------------------------------------------------------------------------------------------------
+
+    def release(self, run: Release) -> None:
+        """Queue the release of a run; it shares the commit of the next admission if that is about to come."""
+        if run.runs_until_ms is not None:
+            may_wait = False
+        elif self._gates:
+            may_wait = self._gates.hand_over(run.needs)
+        else:
+            is_draining = self._streak >= DRAIN_AFTER and time.monotonic() < self._streak_ends_at
+            may_wait = is_draining and not self._lines.joined
+        self.book.release(run, may_wait=may_wait)
+
+
+async def _is_all_admitted(pending: _Pending) -> bool:
+    try:
+        return pending.request is None or not await pending.request.outcome()
+    except FlowFabricError:
+        return False

@@ -1,0 +1,356 @@
+"""The book of one namespace as this process uses it: all requests that wait share one decision and one commit.
+
+What must stay true: requests are decided in the order of their arrival, and answered after the commit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import groupby
+from typing import Any, Final
+
+import msgspec
+
+from flowfabric.backends.composed.hiding import create_hidden
+from flowfabric.backends.deciding import Asked, Decided
+from flowfabric.contract import limits
+from flowfabric.contract.documents import DocumentKind, Wanted
+from flowfabric.contract.errors import ExecutionNotFound, FlowFabricError, OutcomeUnknown, Refused, own_copy
+from flowfabric.contract.execution import ExecutionRecord, Loaded
+from flowfabric.contract.ids import ExecutionId, Namespace
+from flowfabric.contract.limit import BOOK_KIND, BOOK_LANE, Holder, book_id
+from flowfabric.contract.states import EligibilityState, OwnershipState
+from flowfabric.rules import admission, limit_lines
+from flowfabric.rules.admission import Admit, Release
+from flowfabric.rules.decision import Decision
+from flowfabric.rules.limit import Room
+from flowfabric.rules.limit_book import (
+    ALL_HOLDERS,
+    HOLDER,
+    Book,
+    NotLoaded,
+    holder_key,
+    wants_of_need,
+    wants_of_standings,
+)
+from flowfabric.rules.limit_lines import Call
+
+TOGETHER_MAX: Final = 256
+"""Requests in one decision."""
+BOOKS: Final = Namespace("flowfabric/books")
+"""The namespace of the hidden runs."""
+AT_ONCE: Final = 64
+RELEASED_WITHIN_S: Final = 0.05
+"""How long a release waits to share the commit of the next admission."""
+SWEPT_AFTER_S: Final = 60.0
+"""How often idle standings are removed."""
+REMEMBERED_MAX: Final = 512
+"""Documents that are remembered between decisions; copying more costs as much as loading."""
+COUNTED_AFTER_S: Final = 60.0
+"""How often a book with more is measured again."""
+_KEEPS: Final[tuple[Wanted, ...]] = tuple((kind, None) for kind in DocumentKind)
+_PENDING: Final = object()
+
+Rule = Callable[[Book], Any]
+Rooms = Mapping[str, Room | None]
+
+
+class Request:
+    """A rule that waits for the next decision."""
+
+    __slots__ = ("_outcome", "_waiter", "creates", "rule", "wants")
+
+    def __init__(self, rule: Rule, wants: Iterable[Wanted] = (), *, creates: bool = True) -> None:
+        self.rule: Final = rule
+        self.wants: Final = tuple(wants)
+        self.creates: Final = creates
+        self._outcome: Any = _PENDING
+        self._waiter: asyncio.Future[None] | None = None
+
+    def resolve(self, outcome: Any) -> None:
+        """Set the rule's result or error."""
+        self._outcome = outcome
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+    async def outcome(self) -> Any:
+        """Wait for the rule's result. A caller that was cancelled may wait again."""
+        if self._outcome is _PENDING:
+            self._waiter = asyncio.get_running_loop().create_future()
+            await self._waiter
+        if isinstance(self._outcome, Exception):
+            raise self._outcome
+        return self._outcome
+
+
+class AdmitRequest(Request):
+    """The runs of one claim. Its outcome is None if they were admitted with their neighbours, else that of its rule."""
+
+    __slots__ = ("runs",)
+
+    def __init__(self, rule: Rule, runs: Sequence[Admit]) -> None:
+        super().__init__(rule)
+        self.runs: Final = runs
+
+
+class _Reply(msgspec.Struct, frozen=True):
+    outcomes: list[Any]
+    rooms: Rooms
+    calls: tuple[Call, ...]
+    uncalled: Sequence[str]
+
+
+class _Memory:
+    """Which documents to load, so that the ledger can decide from the state that the last commit left.
+
+    New holders are only known to be absent if all holders were loaded. That pays off while no other process writes.
+    """
+
+    def __init__(self) -> None:
+        self._written: ExecutionRecord | None = None
+        self._wants: set[Wanted] = set()
+        self._pages: list[Wanted] = []
+        """The ledger pages that were written last; releases append to them."""
+        self._is_only_writer = False
+        self._is_offered = False
+        self._large_until = 0.0
+
+    def widen(self, wants: set[Wanted], *, has_releases: bool) -> set[Wanted]:
+        """Return the documents to load for a decision that needs these."""
+        self._is_offered = False
+        if self._is_only_writer and time.monotonic() >= self._large_until:
+            others = {want for want in wants if want[0] is not HOLDER}
+            wants = others | {ALL_HOLDERS} if len(others) < len(wants) else wants
+        return wants.union(self._pages) if has_releases else wants
+
+    def covers(self, wants: set[Wanted], loaded: Loaded) -> bool:
+        """Say whether the remembered state has all of these documents that exist."""
+        self._is_offered = True
+        return (
+            loaded.record is self._written
+            and len(loaded.documents) <= REMEMBERED_MAX
+            and all(want in loaded.documents or want in self._wants for want in wants)
+        )
+
+    def note(self, wants: set[Wanted], loaded: Loaded, decision: Decision[Any]) -> None:
+        """Note a decision that was committed."""
+        if self._written is not None:
+            self._is_only_writer = self._is_offered
+        if len(loaded.documents) > REMEMBERED_MAX and ALL_HOLDERS in wants:
+            self._large_until = time.monotonic() + COUNTED_AFTER_S
+        self._written, self._wants = decision.record, wants
+        self._pages = [key for key in decision.put if key[0] is DocumentKind.LEDGER] or self._pages
+
+
+class SharedBook:
+    """One book, shared by the callers of this process."""
+
+    def __init__(
+        self, decided: Decided, name: str, observe: Callable[[Rooms, tuple[Call, ...]], None]
+    ) -> None:
+        """`observe` gets the room in limits, and the runs called from lines, after each decision."""
+        self._decided: Final = decided
+        self._name: Final = name
+        self._observe: Final = observe
+        self._memory: Final = _Memory()
+        self._queue: Final[deque[Request | Release]] = deque()
+        self._due = 0
+        """How many entries at the head of the queue may not wait."""
+        self._batch: list[Request | Release] = []
+        """The entries of the decision that is under way."""
+        self._serving: asyncio.Task[None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._uncalled: Sequence[str] = ()
+        """Standings whose lines have more runs to call."""
+        self._swept_at = float("-inf")
+
+    async def decide(self, rule: Rule, wants: Iterable[Wanted] = (), *, creates: bool = True) -> Any:
+        """Apply a rule and return its result. `wants` are loaded ahead; each other document costs a new start.
+
+        Raises: the rule's refusal; ExecutionNotFound without a book, unless it `creates` one; Unavailable,
+            OutcomeUnknown.
+        """
+        return await self.submit(Request(rule, wants, creates=creates)).outcome()
+
+    async def ask(self, rule: Rule, wants: Iterable[Wanted], *, makes: bool) -> Any:
+        """Call `decide` by its former name."""
+        return await self.decide(rule, wants, creates=makes)
+
+    def submit(self, request: Request) -> Request:
+        """Queue a request."""
+        self._queue.append(request)
+        self.flush()
+        return request
+
+    def release(self, run: Release, *, may_wait: bool) -> None:
+        """Queue a release. If it fails, `check` makes up for it. `may_wait`: an admission is about to follow."""
+        self._queue.append(run)
+        if not may_wait:
+            self.flush()
+        elif self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(RELEASED_WITHIN_S, self.flush)
+
+    def flush(self) -> None:
+        """Have everything decided that is queued."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        self._due = len(self._queue)
+        if self._due and self._serving is None:
+            self._serving = asyncio.create_task(self._serve())
+
+    @property
+    def has_releases(self) -> bool:
+        """Whether releases are not committed yet."""
+        return Release in map(type, (*self._batch, *self._queue))
+
+    async def settled(self) -> None:
+        """Wait for the decisions that are under way."""
+        if self._serving is not None:
+            with suppress(FlowFabricError):  # their callers get the error
+                await self.decide(lambda _: None, creates=False)
+
+    async def _serve(self) -> None:
+        try:
+            while self._due > 0 or self._uncalled:
+                self._batch = [self._queue.popleft() for _ in range(min(len(self._queue), TOGETHER_MAX))]
+                self._due -= len(self._batch)
+                await self._answer(self._batch)
+        except BaseException:
+            for request in _requests((*self._batch, *self._queue)):
+                request.resolve(OutcomeUnknown("the store was closed"))
+            self._queue.clear()
+            raise
+        finally:
+            self._batch, self._serving = [], None
+
+    async def _answer(self, batch: list[Request | Release]) -> None:
+        try:
+            reply = await self._commit(batch)
+        except Exception as error:
+            for request in _requests(batch):
+                request.resolve(own_copy(error))
+            return
+        self._uncalled = reply.uncalled
+        for request, outcome in zip(_requests(batch), reply.outcomes, strict=True):
+            request.resolve(outcome)
+        self._observe(reply.rooms, reply.calls)
+
+    async def _commit(self, batch: list[Request | Release]) -> _Reply:
+        uncalled, self._uncalled = self._uncalled, ()
+        wants = _wants_of(batch) | wants_of_standings(uncalled)
+        wants = self._memory.widen(wants, has_releases=Release in map(type, batch))
+        latest: list[tuple[Loaded, Decision[Any]]] = []
+
+        def decide(loaded: Loaded, now_ms: int) -> Decision[Any]:
+            book = Book(loaded, now_ms, wants)
+            try:
+                decision = book.decision(_apply(book, batch, uncalled))
+            except NotLoaded as missing:
+                wants.update(missing.wants)
+                return Decision(more_wants=missing.wants)
+            latest[:] = [(loaded, decision)]
+            return decision
+
+        def asked() -> Asked:
+            follows = partial(self._memory.covers, wants)
+            return Asked(execution_id, None, decide, wants=tuple(wants), keeps=_KEEPS, follows=follows)
+
+        assert self._decided.home is not None, "it belongs to a backend"
+        execution_id = book_id(self._name, self._decided.home.partitions)
+        try:
+            reply: _Reply = await self._decided.answer(asked())
+        except ExecutionNotFound:
+            if not any(request.creates for request in _requests(batch)):
+                raise
+            await create_hidden(self._decided, execution_id, BOOKS, BOOK_LANE, BOOK_KIND)
+            reply = await self._decided.answer(asked())
+        self._memory.note(wants, *latest[0])
+        return reply
+
+    # Holders whose release never came -----------------------------------------------------------------------------
+
+    async def check(self) -> None:
+        """Take back the shares of runs whose leases are over."""
+        due: list[Holder] = await self.decide(
+            lambda book: [holder for holder in book.holders() if holder.check_at_ms <= book.now_ms],
+            (ALL_HOLDERS,),
+        )
+        leases: dict[ExecutionId, tuple[int, int]] = {}
+        for start in range(0, len(due), AT_ONCE):
+            some = [holder.execution_id for holder in due[start : start + AT_ONCE]]
+            found = await asyncio.gather(*map(self.lease_of, some))
+            leases |= {each: lease for each, lease in zip(some, found, strict=True) if lease is not None}
+        wants = wants_of_standings(key for holder in due for key in holder.shares)
+        await self.decide(lambda book: admission.release_lost(book, due, leases), (ALL_HOLDERS, *wants))
+        if time.monotonic() >= self._swept_at + SWEPT_AFTER_S:
+            self._swept_at = time.monotonic()
+            await self.decide(Book.sweep)
+
+    async def lease_of(self, execution_id: ExecutionId) -> tuple[int, int] | None:
+        """Return the epoch and expiry of a run's lease; epoch 0 while it can be claimed."""
+
+        def read(loaded: Loaded, now_ms: int) -> Decision[Any]:
+            state, lease = loaded.record.state, loaded.record.lease
+            if state.eligibility_state is EligibilityState.ELIGIBLE_NOW:
+                return Decision(reply=(0, now_ms + limits.HOLDERS_CHECKED_WITHIN_MS))
+            if lease is None or state.ownership_state is not OwnershipState.LEASED:
+                return Decision()
+            return Decision(reply=(lease.lease_epoch, lease.expires_at_ms))
+
+        try:
+            return await self._decided.decide(execution_id, read)
+        except ExecutionNotFound:
+            return None
+
+
+def _requests(batch: Iterable[Request | Release]) -> list[Request]:
+    return [each for each in batch if isinstance(each, Request)]
+
+
+def _wants_of(batch: Sequence[Request | Release]) -> set[Wanted]:
+    wants: set[Wanted] = set()
+    runs: list[Admit | Release] = []
+    for each in batch:
+        if isinstance(each, Release):
+            runs.append(each)
+        elif isinstance(each, AdmitRequest):
+            runs += each.runs
+        else:
+            wants.update(each.wants)
+    return wants | wants_of_runs(runs)
+
+
+def wants_of_runs(runs: Sequence[Admit | Release]) -> set[Wanted]:
+    """Name the documents that admitting or releasing these runs reads."""
+    needs = {need for needs, _ in groupby([run.needs for run in runs]) for need in needs}
+    return {
+        *[holder_key(run.execution_id) for run in runs],
+        *(w for need in needs for w in wants_of_need(need)),
+    }
+
+
+def _apply(book: Book, batch: Sequence[Any], uncalled: Iterable[str]) -> _Reply:
+    """Decide requests in their order; neighbouring admissions and releases are counted together."""
+    outcomes: list[Any] = []
+    for key in uncalled:
+        book.standing(key)
+    for kind, neighbours in groupby(batch, type):
+        group = list(neighbours)
+        if kind is Release:
+            admission.release(book, *group)
+        elif kind is AdmitRequest and admission.admit_all(book, [run for each in group for run in each.runs]):
+            outcomes += [None] * len(group)
+        else:
+            for request in group:
+                try:
+                    outcomes.append(request.rule(book))
+                except Refused as refusal:
+                    outcomes.append(refusal)
+    calls, more = limit_lines.call_up(book)
+    return _Reply(outcomes, book.rooms(), calls, more)

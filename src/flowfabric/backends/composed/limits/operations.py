@@ -1,0 +1,269 @@
+"""The operations `quota.*` and `budget.*`: each is one decision in a book. A running task's calls are fenced first."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from flowfabric.backends.composed.engine import Engine
+from flowfabric.backends.composed.limits.book import AT_ONCE
+from flowfabric.backends.composed.limits.denials import count_breach
+from flowfabric.contract import gates, limits
+from flowfabric.contract.budget import (
+    BudgetById,
+    BudgetDeleted,
+    BudgetPage,
+    BudgetReportUsage,
+    BudgetReserve,
+    BudgetSpend,
+    HardBreach,
+    UsageApplied,
+)
+from flowfabric.contract.documents import DocumentKind, Wanted
+from flowfabric.contract.errors import BudgetNotFound, ExecutionNotFound, FlowFabricError, QuotaNotFound
+from flowfabric.contract.execution import ExecutionDefinition, ExecutionProgress, Loaded
+from flowfabric.contract.limit import (
+    INDEX_KEY,
+    OTHER_BUDGETS,
+    LimitConcept,
+    PassedOn,
+    book_of,
+    key_of,
+    passed_on,
+    standing_of_value,
+)
+from flowfabric.contract.quota import (
+    QuotaBackOff,
+    QuotaById,
+    QuotaDeleted,
+    QuotaPage,
+    QuotasBackedOff,
+)
+from flowfabric.contract.states import LeaseEventName
+from flowfabric.rules import defining, fencing, spending, transitions
+from flowfabric.rules.admission import resumable
+from flowfabric.rules.decision import Decision
+from flowfabric.rules.execution import hurry
+from flowfabric.rules.lease_holder import accept
+from flowfabric.rules.ledger import report_key
+from flowfabric.rules.limit_book import Book, holder_key, wants_of_need
+
+Operate = Callable[[Any, Any], Awaitable[Any]]
+"""An operation: it takes the engine and the command."""
+
+_EVERYTHING: Final[tuple[Wanted, ...]] = (
+    (DocumentKind.LIMIT, None),
+    (DocumentKind.STANDING, None),
+    (DocumentKind.HOLDER, None),
+)
+
+
+def _wants(concept: LimitConcept, name: str) -> tuple[Wanted, ...]:
+    key = key_of(concept, name)
+    return (DocumentKind.LIMIT, key), (DocumentKind.STANDING, key)
+
+
+def _creating(concept: LimitConcept, rule: Callable[[Book, Any], Any]) -> Operate:
+    """Return the operation that defines a limit; it holds in this process at once."""
+
+    async def create(decided: Engine, command: Any) -> Any:
+        command.check()
+        admission = decided.admissions.of(command.namespace)
+        wants = _wants(concept, getattr(command, f"{concept}_id"))
+        created = await admission.book.decide(lambda book: rule(book, command), wants)
+        admission.implied.expire()
+        return created
+
+    return create
+
+
+def _deleting(concept: LimitConcept, reply: Callable[..., Any]) -> Operate:
+    """Return the operation that removes a limit."""
+
+    async def delete(decided: Engine, command: Any) -> Any:
+        command.check()
+        name = getattr(command, f"{concept}_id")
+        admission = decided.admissions.of(command.namespace)
+        wants = (*_EVERYTHING, INDEX_KEY)
+        existed = False
+        with suppress(ExecutionNotFound):
+            existed = await admission.book.decide(
+                lambda book: book.remove(key_of(concept, name)), wants, creates=False
+            )
+        admission.implied.expire()
+        return reply(**{f"{concept}_id": name, "existed": existed})
+
+    return delete
+
+
+def _on_existing(rule: Callable[[Book, Any], Any]) -> Operate:
+    """Return an operation that reads or changes an existing limit."""
+
+    async def decide(decided: Engine, command: Any) -> Any:
+        command.check()
+        await decided.admissions.settled()
+        return await _decide(decided, command, lambda book: rule(book, command), *_EVERYTHING)
+
+    return decide
+
+
+def _then_resume(decide: Operate) -> Operate:
+    """Extend an operation that may make room in a budget: runs that paused for a reservation resume at once."""
+
+    async def then_hurry(decided: Engine, command: BudgetById) -> Any:
+        status = await decide(decided, command)
+        key = key_of("budget", command.budget_id)
+        wants = (*_wants("budget", command.budget_id), (DocumentKind.HOLDER, None))
+        paused = await _decide(decided, command, lambda book: resumable(book, key), *wants)
+        with suppress(FlowFabricError):  # they resume when their delay ends
+            await asyncio.gather(*(decided.decide(each, hurry) for each in paused[:AT_ONCE]))
+        return status
+
+    return then_hurry
+
+
+def _listing(rule: Callable[[Book], Any], page: Callable[[Any], Any]) -> Operate:
+    """Return the operation that lists the limits of a namespace."""
+
+    async def read(decided: Engine, command: Any) -> Any:
+        command.check()
+        await decided.admissions.settled()
+        shared = decided.admissions.of(command.namespace).book
+        try:
+            return page(await shared.decide(rule, (*_EVERYTHING, INDEX_KEY), creates=False))
+        except ExecutionNotFound:
+            return page(())
+
+    return read
+
+
+async def _decide(
+    decided: Engine, command: BudgetById | QuotaById, rule: Callable[[Book], Any], *wants: Wanted
+) -> Any:
+    """Decide about an existing limit; a namespace without limits gets no book by it."""
+    try:
+        return await decided.admissions.of(command.namespace).book.decide(rule, wants, creates=False)
+    except ExecutionNotFound:
+        if isinstance(command, BudgetById):
+            raise BudgetNotFound(budget_id=command.budget_id) from None
+        raise QuotaNotFound(quota_id=command.quota_id) from None
+
+
+async def _fenced(
+    decided: Engine, command: BudgetSpend | BudgetReserve | QuotaBackOff
+) -> tuple[str, Sequence[str]]:
+    """Check the caller's lease; return the run's book, and the keys of its limits as far as they are known."""
+    fence = command.fence
+    if fence is not None and fence.route is not None and fence.lane is not None:
+        # An empty progress report is the cheapest check of a lease.
+        progress = ExecutionProgress(execution_id=command.execution_id, fence=fence)
+        await decided.stores["execution"].progress(progress)
+        book = gates.book_of(fence.route)
+        if book is not None:
+            return book, [gate.partition("~")[0] for gate in gates.gates_of(fence.route)]
+
+    def guarded(loaded: Loaded, now_ms: int) -> Decision[Any]:
+        refused = fencing.guard(loaded, command.fence)
+        return refused if refused is not None else Decision(reply=loaded.definition)
+
+    definition: ExecutionDefinition = await decided.decide(command.execution_id, guarded, fence=fence)
+    had = passed_on(definition.policy) or PassedOn()
+    return book_of(definition.namespace), [key_of("budget", name) for name in had.budget_ids]
+
+
+async def back_off(decided: Engine, command: QuotaBackOff) -> QuotasBackedOff:
+    """Close the quotas of a running task for a while."""
+    command.check()
+    book, _ = await _fenced(decided, command)
+
+    def rule(book: Book) -> QuotasBackedOff:
+        names = defining.back_off(book, command.execution_id, command.retry_after_ms)
+        return QuotasBackedOff(quota_ids=names, until_ms=book.now_ms + command.retry_after_ms)
+
+    wanted = holder_key(command.execution_id)
+    return await decided.admissions.of_book(book).book.decide(rule, (wanted,))
+
+
+async def report_usage(decided: Engine, command: BudgetReportUsage) -> UsageApplied | HardBreach:
+    """Report usage that belongs to no lease."""
+    command.check()
+    key = key_of("budget", command.budget_id)
+    wants = [*_wants("budget", command.budget_id)]
+    if command.value is not None:
+        wants.append((DocumentKind.STANDING, standing_of_value(key, command.value)))
+    if command.report_id:
+        wants.append((DocumentKind.REPORT, report_key(key, command.report_id)))
+    outcome = await _decide(decided, command, lambda book: spending.report(book, command), *wants)
+    count_breach(outcome)
+    return outcome
+
+
+async def spend(decided: Engine, command: BudgetSpend) -> UsageApplied | HardBreach:
+    """Report the usage of a running task."""
+    command.check()
+    return await _of_holder(decided, command, lambda book: spending.spend(book, command))
+
+
+async def reserve(decided: Engine, command: BudgetReserve) -> UsageApplied | HardBreach:
+    """Reserve more for a running task."""
+    command.check()
+    return await _of_holder(decided, command, lambda book: spending.reserve(book, command))
+
+
+async def _of_holder(
+    decided: Engine, command: BudgetSpend | BudgetReserve, rule: Callable[[Book], Any]
+) -> UsageApplied | HardBreach:
+    book, keys = await _fenced(decided, command)
+    admission = decided.admissions.of_book(book)
+    budgets = [key for key in keys if key.startswith("b")]
+    if not budgets and time.monotonic() >= admission.implied.fresh_until:
+        await admission.refresh()
+    if not budgets and not admission.implied:
+        return UsageApplied()
+    needs = decided.admissions.needs_of(command.execution_id)
+    wants = {want for need in needs for want in wants_of_need(need)} or {
+        (kind, key)
+        for key in budgets
+        if key != OTHER_BUDGETS
+        for kind in (DocumentKind.LIMIT, DocumentKind.STANDING)
+    }
+    wanted = holder_key(command.execution_id)
+    outcome: UsageApplied | HardBreach = await admission.book.decide(rule, (wanted, *wants))
+    count_breach(outcome)
+    if isinstance(outcome, UsageApplied) and outcome.passed:
+
+        def note_event(loaded: Loaded, now_ms: int) -> Decision[Any]:
+            reason = " ".join(outcome.passed)[: limits.REASON_BYTES_MAX]
+            event = transitions.event(loaded.record, LeaseEventName.SOFT_LIMIT, now_ms, reason=reason)
+            return accept(loaded, replace(loaded.record, last_mutation_at_ms=now_ms), None, event)
+
+        await decided.decide(command.execution_id, note_event)
+    return outcome
+
+
+QUOTA: Final = {
+    "create": _creating("quota", defining.create_quota),
+    "change": _on_existing(defining.change_quota),
+    "pause": _on_existing(defining.pause_quota),
+    "delete": _deleting("quota", QuotaDeleted),
+    "back_off": back_off,
+    "describe": _on_existing(defining.describe_quota),
+    "list": _listing(defining.list_quotas, lambda found: QuotaPage(quotas=found)),
+}
+BUDGET: Final = {
+    "create": _then_resume(_creating("budget", defining.create_budget)),
+    "change": _then_resume(_on_existing(defining.change_budget)),
+    "reset": _then_resume(_on_existing(defining.reset_budget)),
+    "delete": _deleting("budget", BudgetDeleted),
+    "report_usage": report_usage,
+    "spend": spend,
+    "reserve": reserve,
+    "describe": _on_existing(defining.describe_budget),
+    "list": _listing(defining.list_budgets, lambda found: BudgetPage(budgets=found)),
+    "list_usage": _on_existing(defining.list_usage),
+}

@@ -1,0 +1,407 @@
+"""Admission and release: a leased run takes a share of each of its limits, and returns them when its lease ends.
+
+A run takes all its shares or none. Repeating an admission or a release changes nothing. The arithmetic of one limit is
+in `limit`, the documents are in `limit_book`, and waiting in line is in `limit_lines`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
+from operator import attrgetter
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from flowfabric.contract import limits
+from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.limit import (
+    Amounts,
+    Entry,
+    Held,
+    HeldBy,
+    Holder,
+    KindQuota,
+    Limit,
+    Need,
+    Share,
+    Standing,
+    standing_of,
+    value_of,
+)
+from flowfabric.contract.payloads import Payload
+from flowfabric.rules import ledger, limit as rules, limit_lines
+from flowfabric.rules.limit_book import Book
+
+_TERMS: Final = attrgetter("needs", "estimate", "is_new")
+
+
+class Admit(msgspec.Struct, frozen=True, kw_only=True):
+    """A leased run that has limits."""
+
+    execution_id: ExecutionId
+    lease_epoch: int
+    kind: str
+    creator: str
+    worker_instance: str
+    expires_at_ms: int
+    needs: tuple[Need, ...]
+    gates: frozenset[str]
+    """The gates that it can wait behind; for any other limit it waits in line."""
+    payload: Payload
+    priority: int
+    is_new: bool
+    """It has not run before."""
+    quota: KindQuota | None
+    """Defines the quota of its task on first use."""
+    estimate: Amounts
+
+    @property
+    def line(self) -> str:
+        """The name of its line."""
+        return limit_lines.name_of(self.priority, self.estimate)
+
+
+class Release(msgspec.Struct, frozen=True):
+    """A run whose lease has ended."""
+
+    execution_id: ExecutionId
+    lease_epoch: int | None = None
+    """Shares of a later lease stay; None: the shares of any lease go."""
+    needs: tuple[Need, ...] = ()
+    """Its limits, where they are known: they are loaded with it."""
+    goes_on: bool = False
+    """It only pauses: a reservation that it was refused is remembered."""
+    runs_until_ms: int | None = None
+    """Its task may go on until then, and keeps its shares unless its worker reports an earlier stop. An admission
+    under this lease that is still to come is denied."""
+
+
+class Denial(msgspec.Struct, frozen=True):
+    """Why a run is not admitted, and how it waits."""
+
+    held: tuple[Held, ...] = ()
+    """The limits without room; none: the claim is full, the lease is over, or a former task of the run still runs."""
+    again_at_ms: int | None = None
+    """It is delayed until then, instead of waiting behind a gate."""
+    line: str = ""
+    """The standing in whose line it waits meanwhile."""
+
+
+# Admitting ----------------------------------------------------------------------------------------------------------
+
+
+def admit_all(book: Book, runs: Sequence[Admit]) -> bool:
+    """Admit all runs at once if none is special and every limit has room; otherwise change nothing and return False.
+
+    Runs on the same terms are counted together: if the last of them has room, all have.
+    """
+    if len({run.execution_id for run in runs}) < len(runs):
+        return False
+    if any(book.holder(run.execution_id) is not None for run in runs):
+        return False
+    standings: dict[str, Standing] = {}
+    groups: list[tuple[list[Admit], dict[str, Share]]] = []
+    for (needs, estimate, is_new), alike in groupby(runs, _TERMS):
+        group, shares = list(alike), dict[str, Share]()
+        for need in needs:
+            key, limit = need.standing, book.limit(need.limit)
+            if limit is None or limit.per or key != need.limit:
+                return False
+            standing = standings.get(key) or book.standing(key)
+            standing = rules.enter(limit, standing, estimate, book.now_ms, is_new=is_new, runs=len(group) - 1)
+            if standing.lines or rules.refusal(limit, standing, estimate, book.now_ms, is_new=is_new):
+                return False
+            standings[key] = rules.enter(limit, standing, estimate, book.now_ms, is_new=is_new)
+            shares[key] = _share(limit, standing, estimate)
+        groups.append((group, shares))
+    for key, standing in standings.items():
+        book.stand(key, standing)
+    for group, shares in groups:
+        for run in group:
+            _hold(book, run, shares)
+    return True
+
+
+def admit(book: Book, run: Admit) -> Denial | None:
+    """Admit one run, or deny it.
+
+    Refuses: limits_full, when its task's quota is new and the book has no room for it.
+    """
+    known = book.holder(run.execution_id)
+    estimate, was_called = run.estimate, False
+    if known is not None:
+        if known.lease_epoch == run.lease_epoch and (known.is_over or known.runs_on):
+            return Denial()
+        if known.lease_epoch > run.lease_epoch or (known.lease_epoch == run.lease_epoch and known.shares):
+            return None
+        if known.runs_on and known.check_at_ms > book.now_ms:
+            return Denial(again_at_ms=min(known.check_at_ms, book.now_ms + limits.STOPPING_LOOKED_AT_MS))
+        was_called = any(share.is_called for share in known.shares.values())
+        release(book, Release(run.execution_id, run.lease_epoch))
+        estimate = rules.at_least(estimate, known.wanted)
+    if was_called:
+        _take_over_calls(book, run, estimate)
+    found, held, line = _test(book, run, estimate, was_called=was_called)
+    if held:
+        if known is not None and known.wanted:
+            _remember_wanted(book, replace(known, lease_epoch=run.lease_epoch))
+            return Denial(held, _retry_at_ms(book, known, held))
+        if line and all(each.on_hard_limit == "wait" for each in held):
+            return Denial(held, limit_lines.delay_until_ms(book, line, held[0]), line)
+        return Denial(held)
+    shares: dict[str, Share] = {}
+    for key, limit in found.items():
+        after = rules.enter(limit, book.standing(key), estimate, book.now_ms, is_new=run.is_new)
+        if limit.concept == "budget" and limit.per:
+            after = replace(after, value=value_of(run.payload, limit.per)[: limits.NAME_LENGTH_MAX])
+        book.stand(key, after)
+        if after.lines:
+            limit_lines.passed(book, key, run.line, run.execution_id)
+        shares[key] = _share(limit, after, estimate)
+    _hold(book, run, shares)
+    return None
+
+
+def _take_over_calls(book: Book, run: Admit, estimate: Amounts) -> None:
+    """Take the slots kept for other called runs, if nothing else denies this one; those runs join their lines again.
+
+    Otherwise runs that are called for one limit each, and need both, could deny each other for ever.
+    """
+    taken: list[tuple[ExecutionId, str]] = []
+    for need in run.needs:
+        limit = book.limit(need.limit)
+        if limit is None:
+            return
+        key = for_value(need, limit, run.payload).standing
+        standing = book.standing(key)
+        called = _called_for(book, key)
+        while rules.refusal(limit, standing, estimate, book.now_ms, is_new=run.is_new):
+            other = next(called, None)
+            if other is None:
+                return
+            standing = rules.leave(standing, other.shares[key])
+            taken.append((other.execution_id, key))
+    for execution_id, key in taken:
+        holder = book.holder(execution_id)
+        assert holder is not None, "it has the share"
+        book.stand(key, rules.leave(book.standing(key), holder.shares[key]))
+        shares = {each: share for each, share in holder.shares.items() if each != key}
+        book.hold(execution_id, replace(holder, shares=shares) if shares or holder.wanted else None)
+
+
+def _called_for(book: Book, key: str) -> Iterator[Holder]:
+    if book.standing(key).called:
+        yield from (each for each in book.holders() if key in each.shares and each.shares[key].is_called)
+
+
+def _share(limit: Limit, standing: Standing, estimate: Amounts) -> Share:
+    return Share(
+        runs=True, reserved=rules.of_budget(limit, estimate), period_began_ms=standing.period_began_ms
+    )
+
+
+def _hold(book: Book, run: Admit, shares: dict[str, Share]) -> None:
+    holder = Holder(
+        execution_id=run.execution_id,
+        lease_epoch=run.lease_epoch,
+        kind=run.kind,
+        creator=run.creator,
+        worker_instance=run.worker_instance,
+        since_ms=book.now_ms,
+        check_at_ms=run.expires_at_ms,
+        shares=shares,
+    )
+    book.hold(run.execution_id, holder)
+
+
+def _test(
+    book: Book, run: Admit, estimate: Amounts, *, was_called: bool
+) -> tuple[dict[str, Limit], tuple[Held, ...], str]:
+    """Return a run's limits by standing, the ones without room, and the standing in whose line it would wait."""
+    found: dict[str, Limit] = {}
+    held: list[Held] = []
+    line = ""
+    for need in run.needs:
+        limit = book.limit(need.limit) or _define_on_first_use(book, need, run.quota)
+        if limit is None:
+            held.append(rules.missing(need.limit, need.name))
+            if need.gate not in run.gates:
+                line = line or need.limit
+            continue
+        need = for_value(need, limit, run.payload)
+        found[need.standing] = limit
+        standing = book.standing(need.standing)
+        refused = rules.refusal(limit, standing, estimate, book.now_ms, is_new=run.is_new)
+        if refused is not None:
+            refused = _ask_once(book, need.standing, limit, refused)
+        elif standing.lines and not was_called:
+            is_behind = limit_lines.is_behind(book, need.standing, run.line, run.execution_id)
+            refused = rules.behind(limit, standing) if is_behind else None
+        if refused is not None:
+            held.append(refused)
+            if (
+                not line
+                and refused.on_hard_limit == "wait"
+                and _needs_line(run, need, limit, standing, refused)
+            ):
+                line = need.standing
+    return found, tuple(held), line
+
+
+def for_value(need: Need, limit: Limit, payload: Payload) -> Need:
+    """Return a need with the standing that the limit's current `per` gives it."""
+    standing = standing_of(need.limit, payload, limit.per) if limit.per else need.limit
+    return need if standing == need.standing else replace(need, standing=standing)
+
+
+def _define_on_first_use(book: Book, need: Need, quota: KindQuota | None) -> Limit | None:
+    """Define the quota of a task from its first run; other limits are created explicitly."""
+    if quota is None or not need.name.startswith("kind:"):
+        return None
+    limit = rules.limit_from(need.name, quota, book.now_ms)
+    book.define(need.limit, limit)
+    return limit
+
+
+def _ask_once(book: Book, key: str, limit: Limit, held: Held) -> Held:
+    """Let one run ask a person about a spent budget; the others wait."""
+    if held.on_hard_limit != "ask":
+        return held
+    standing = book.standing(key)
+    asked_for = rules.asks_for(limit, standing, held.dimension)
+    if standing.asked_for == asked_for:
+        return replace(held, on_hard_limit="wait")
+    book.stand(key, replace(standing, asked_for=asked_for))
+    return held
+
+
+def _needs_line(run: Admit, need: Need, limit: Limit, standing: Standing, held: Held) -> bool:
+    """Say whether a denied run waits in line, because closing its gate would hold up runs that have room."""
+    if need.gate not in run.gates:
+        return True
+    if held.reason is HeldBy.RATE and limit.counts_runs:
+        return True  # resumed runs have room, and share the gate
+    if standing.lines or standing.called:
+        return True  # called runs have room, and share the gate
+    is_closed = bool(limit.closed_until_ms) and held.until_ms == limit.closed_until_ms
+    return need.standing != need.limit and not is_closed
+
+
+def _retry_at_ms(book: Book, holder: Holder, held: Sequence[Held]) -> int:
+    """Return when a run tries again that waits for a refused reservation."""
+    pause_ms = (book.now_ms - holder.since_ms) // 4
+    pause_ms = min(max(pause_ms, limits.WANTED_LOOKED_AT_MS), limits.WANTED_LOOKED_AT_MAX_MS)
+    return min([book.now_ms + pause_ms, *(each.until_ms for each in held if each.until_ms is not None)])
+
+
+def _remember_wanted(book: Book, holder: Holder) -> None:
+    """Remember a refused reservation for a while, without any share."""
+    book.hold(
+        holder.execution_id, replace(holder, shares={}, check_at_ms=book.now_ms + limits.WANTED_KEPT_MS)
+    )
+
+
+def resumable(book: Book, key: str) -> list[ExecutionId]:
+    """Name the runs that paused for a refused reservation that this budget has room for now."""
+    limit = book.limit(key)
+    return [
+        holder.execution_id
+        for holder in book.holders()
+        if not holder.shares
+        and holder.refused_by == key
+        and limit is not None
+        and rules.refusal(limit, book.standing(key), holder.wanted, book.now_ms) is None
+    ]
+
+
+# Releasing ----------------------------------------------------------------------------------------------------------
+
+
+def release(book: Book, *runs: Release) -> None:
+    """Take back the shares of runs, and enter their usage in the ledger."""
+    freed: dict[str, list[Share]] = {}
+    for run in runs:
+        holder = book.holder(run.execution_id)
+        if run.runs_until_ms is not None and _keep_for_task(book, run, holder, run.runs_until_ms):
+            continue
+        if holder is None or (run.lease_epoch is not None and holder.lease_epoch > run.lease_epoch):
+            continue
+        for key, share in holder.shares.items():
+            freed.setdefault(key, []).append(share)
+            if share.used:
+                entry = Entry(
+                    book.now_ms,
+                    share.period_began_ms,
+                    holder.execution_id,
+                    holder.kind,
+                    holder.creator,
+                    share.used,
+                )
+                ledger.note(book, key.partition("~")[0], entry)
+        book.hold(run.execution_id, None)
+        if run.goes_on and holder.wanted:
+            _remember_wanted(book, holder)
+    for key, shares in freed.items():
+        standing = book.standing(key)
+        for share in shares:
+            standing = rules.leave(standing, share)
+        book.stand(key, standing)
+
+
+def _keep_for_task(book: Book, run: Release, holder: Holder | None, until_ms: int) -> bool:
+    """Keep the entry of a run whose lease was ended from outside; return whether it stays."""
+    if holder is not None and holder.runs_on:
+        return holder.check_at_ms > book.now_ms
+    if holder is not None and holder.lease_epoch == run.lease_epoch:
+        if holder.shares and until_ms > book.now_ms:
+            book.hold(run.execution_id, replace(holder, runs_on=True, check_at_ms=until_ms))
+            return True
+        return holder.is_over
+    if run.lease_epoch is None or (holder is not None and holder.lease_epoch > run.lease_epoch):
+        return False
+    release(book, replace(run, runs_until_ms=None))
+    over = Holder(
+        execution_id=run.execution_id,
+        lease_epoch=run.lease_epoch,
+        kind="",
+        since_ms=book.now_ms,
+        check_at_ms=book.now_ms + limits.HOLDERS_CHECKED_WITHIN_MS,
+        is_over=True,
+    )
+    book.hold(run.execution_id, over)
+    return True
+
+
+def release_called(book: Book, execution_ids: Iterable[ExecutionId]) -> None:
+    """Take back the slots of runs that were called from a line and no longer wait."""
+    for execution_id in execution_ids:
+        holder = book.holder(execution_id)
+        if holder is not None and any(share.is_called for share in holder.shares.values()):
+            release(book, Release(execution_id))
+
+
+def release_worker(book: Book, worker_instance: str) -> None:
+    """Take back the shares of a dead worker's runs."""
+    own = [holder for holder in book.holders() if holder.worker_instance == worker_instance]
+    release(book, *(Release(holder.execution_id, holder.lease_epoch) for holder in own))
+
+
+def release_lost(
+    book: Book, checked: Iterable[Holder], leases: Mapping[ExecutionId, tuple[int, int]]
+) -> None:
+    """Take back the shares of checked holders whose lease is over. `leases` has the epoch and expiry of live ones."""
+    for holder in checked:
+        epoch, expires_at_ms = leases.get(holder.execution_id, (None, 0))
+        known = book.holder(holder.execution_id)
+        if known is None or known.lease_epoch != holder.lease_epoch:
+            continue
+        if epoch == holder.lease_epoch:
+            # The lease may run by another clock than the book's.
+            later_ms = book.now_ms + limits.HOLDERS_CHECKED_WITHIN_MS
+            at_ms = expires_at_ms if expires_at_ms > book.now_ms else later_ms
+            book.hold(holder.execution_id, replace(known, check_at_ms=at_ms))
+        else:
+            release(book, Release(holder.execution_id, holder.lease_epoch))
+    book.check_at_ms = min((holder.check_at_ms for holder in book.holders()), default=None)

@@ -1,0 +1,66 @@
+"""A drain of runs with limits: admissions and releases share commits, and each counts once."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+from flowfabric.backends.composed.limits import admission, book, implied
+from flowfabric.backends.deciding import Asked
+from flowfabric.contract.ids import mint_uuid
+from flowfabric.contract.limit import KindQuota, is_book
+from tests.conformance.quota.killing import Process
+from tests.conformance.quota.test_faults import claiming
+from tests.conformance.world import World, command, policy
+
+LIMITED = policy(quota=KindQuota(max_running=9), budget_ids=("b",), estimate={"tokens": 30})
+NEVER_S = 3_600.0
+
+
+class Counting(Process):
+    """A process that counts its decisions about books."""
+
+    decisions = 0
+
+    async def reach(self, call: Callable[[Any], Awaitable[Any]], argument: Any) -> Any:
+        """Make a call."""
+        self.decisions += isinstance(argument, Asked) and is_book(argument.execution_id)
+        return await call(argument)
+
+
+async def test_a_release_shares_the_next_commit(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a drain each claim costs one decision, and the last releases are written when the process closes."""
+    for module in (admission, book):
+        monkeypatch.setattr(module, "RELEASED_WITHIN_S", NEVER_S)
+    monkeypatch.setattr(implied, "FRESH_FOR_S", NEVER_S)
+    await world.budget.create(budget_id="b", hard={"tokens": 60})
+    process = Counting(world.backend)
+    counts: list[int] = []
+    for _ in range(admission.DRAIN_AFTER + 4):
+        created = {await world.create(policy=LIMITED) for _ in range(2)}
+        process.decisions = 0
+        leases = (await process.lease.claim(claiming())).leases
+        assert {lease.execution_id for lease in leases} == created
+        for lease in leases:
+            await process.execution.complete(command("execution.complete", lease))
+        counts.append(process.decisions)
+    assert counts[-2:] == [1, 1]
+    await process.decided.admissions.close()
+    assert (await world.quota.describe(quota_id="kind:k")).running == 0
+    assert (await world.budget.describe(budget_id="b")).reserved == {"tokens": 0}
+
+
+async def test_a_repeated_claim_counts_once(world: World) -> None:
+    """A claim that is repeated after other decisions about its limits takes no second share of them."""
+    await world.budget.create(budget_id="b", hard={"tokens": 999})
+    await world.create(policy=LIMITED)
+    claim_id = mint_uuid()
+    (first,) = await world.claim(claim_id=claim_id)
+    await world.budget.describe(budget_id="b")
+    await world.leased(policy=LIMITED)
+    (again,) = await world.claim(claim_id=claim_id)
+    assert again.lease_id == first.lease_id
+    assert (await world.quota.describe(quota_id="kind:k")).running == 2
+    assert (await world.budget.describe(budget_id="b")).reserved == {"tokens": 60}
