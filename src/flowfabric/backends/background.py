@@ -1,13 +1,16 @@
-"""What a store does beside the calls of its users, until it is closed."""
+"""Tasks that a store runs beside the calls of its users, until it is closed."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+import contextlib
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final
 
 CLOSED: Final = "the store was closed"
-"""What calls are told that it could not serve any more."""
+"""The message for calls that it could not serve any more."""
+FAREWELL_S: Final = 2.0
+"""How long closing waits for the last writes of this process."""
 
 
 class Background:
@@ -29,8 +32,11 @@ class Background:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def close(self) -> None:
-        """End all of it."""
+    async def close(self, first: Callable[[], Awaitable[None]] | None = None) -> None:
+        """End all tasks, after `first` has had a moment."""
+        if first is not None:
+            with contextlib.suppress(TimeoutError):  # other processes find what is left undone
+                await asyncio.wait_for(first(), FAREWELL_S)
         self._is_closed = True
         tasks = list(self._tasks)
         for task in tasks:

@@ -58,8 +58,7 @@ def test_url_options() -> None:
     assert target.listener.settings == target.where.settings
     assert not target.listener.is_pooled
     assert opening.parse(f"{BASE}?pooler=transaction").listener is None
-    assert target.asking(Durability.REPLICATED).durability is Durability.REPLICATED
-    assert target.asking(Durability.MEMORY).durability is Durability.FSYNC
+    assert target.durability is Durability.FSYNC
 
 
 def test_several_hosts_mean_the_primary() -> None:

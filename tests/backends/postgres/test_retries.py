@@ -273,18 +273,6 @@ async def test_transactions(store: Gated) -> None:
         assert await connection.fetchval("SELECT 1") == 1
 
 
-async def test_snapshots(store: Gated) -> None:
-    """A snapshot reads one state however long it takes, and writes nothing."""
-    async with store.calls.transaction(snapshot=True) as connection:
-        assert await connection.fetchval("SELECT count(*) FROM ff.t_done") == 0
-        store.call("INSERT INTO ff.t_done (value) VALUES ('later')")
-        assert await connection.fetchval("SELECT count(*) FROM ff.t_done") == 0
-    with pytest.raises(Unavailable):
-        async with store.calls.transaction(snapshot=True) as connection:
-            await connection.execute("DELETE FROM ff.t_done")
-    assert store.done() == ["later"]
-
-
 async def test_a_result_that_changes_its_shape(store: Gated) -> None:
     """A statement that was prepared before a table or function changed is prepared again; nobody notices."""
     question = "SELECT * FROM ff.t_rows WHERE id = 1"

@@ -96,8 +96,6 @@ def test_durability_that_is_asked_for() -> None:
         server_check.check_durability("host", GOOD, Durability.REPLICATED)
     with pytest.raises(Misuse, match="synchronous_commit=on"):
         server_check.check_durability("host", like(synchronous_commit="off"), Durability.FSYNC)
-    assert server_check.strongest(None, Durability.MEMORY, Durability.FSYNC) is Durability.FSYNC
-    assert server_check.strongest(None, None) is None
 
 
 # Real servers -----------------------------------------------------------------------------------------------------

@@ -99,7 +99,7 @@ class Calls:
     # Hot functions ----------------------------------------------------------------------------------------------
 
     async def hot(self, batch: Batch, command: Sequence[Any], key: str | None) -> Record:
-        """Call a hot function together with whoever calls it at the same time, and return this command's row.
+        """Call a hot function in one statement with concurrent calls of it, and return this command's row.
 
         `key` names what the command is about (an execution's uuid): two with the same key never share a statement.
         Raises: as `call`.
@@ -117,7 +117,7 @@ class Calls:
         return rows
 
     async def close(self) -> None:
-        """End the batches under way; whoever waits for one is told."""
+        """End the batches under way; their callers get an error."""
         await self._batches.close()
 
     async def _send_batch(self, statement: str, arguments: Sequence[Any], deadline: float) -> list[Record]:
@@ -157,15 +157,13 @@ class Calls:
         return await self._run(statement, arguments, time.monotonic() + timeout_s, changes=True)
 
     @contextlib.asynccontextmanager
-    async def transaction(
-        self, *, snapshot: bool = False, timeout_s: float = CALL_TIMEOUT_S
-    ) -> AsyncGenerator[Connection]:
-        """Lend a connection with a transaction under way; with `snapshot` it reads one state and writes nothing.
+    async def transaction(self) -> AsyncGenerator[Connection]:
+        """Lend a connection with a transaction under way.
 
         The transaction is committed when the block is left, rolled back when that happens with an exception.
-        `timeout_s` is how long a connection is waited for. Raises: as `change`, for what happens in the block too.
+        Raises: as `change`, also for statements in the block.
         """
-        link, transaction = await self._begin(time.monotonic() + timeout_s, snapshot=snapshot)
+        link, transaction = await self._begin(time.monotonic() + CALL_TIMEOUT_S)
         finished = False
         try:
             yield link.raw
@@ -173,25 +171,21 @@ class Calls:
                 await transaction.commit()
             finished = True
         except ERRORS as error:
-            raise errors.gave_up(errors.understand(error, sent=True), changes=not snapshot) from error
+            raise errors.gave_up(errors.understand(error, sent=True), changes=True) from error
         finally:
             if finished:
                 self._pool.release(link)
             else:
                 self._pool.give_up(link)
 
-    async def _begin(self, deadline: float, *, snapshot: bool) -> tuple[Link, Transaction]:
+    async def _begin(self, deadline: float) -> tuple[Link, Transaction]:
         """Start a transaction, on another connection when one turns out to be gone."""
         await self._tell_time()
         pause_s = PAUSE_MIN_S
         while True:
             try:
                 link = await self._pool.acquire(deadline)
-                transaction = (
-                    link.raw.transaction(isolation="repeatable_read", readonly=True)
-                    if snapshot
-                    else link.raw.transaction()
-                )
+                transaction = link.raw.transaction()
                 try:
                     async with within(max(deadline - time.monotonic(), 0.0)):
                         await transaction.start()
@@ -203,7 +197,7 @@ class Calls:
                 return link, transaction
             except StatementFailed as failed:
                 if not _may_repeat(failed.trouble, changes=True) or deadline - time.monotonic() <= pause_s:
-                    raise errors.gave_up(failed.trouble, changes=not snapshot) from failed
+                    raise errors.gave_up(failed.trouble, changes=True) from failed
             await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311  # sleeps: backs off
             pause_s = min(pause_s * 2, PAUSE_MAX_S)
 

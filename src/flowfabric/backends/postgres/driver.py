@@ -34,18 +34,6 @@ class Record(Protocol):
         """Return the names of the columns."""
         ...
 
-    def values(self) -> Iterator[Any]:
-        """Return the values."""
-        ...
-
-    def items(self) -> Iterator[tuple[str, Any]]:
-        """Return names and values."""
-        ...
-
-    def get(self, key: str, default: Any = None) -> Any:
-        """Return a value by name."""
-        ...
-
 
 class Statement(Protocol):
     """A prepared statement."""
@@ -64,10 +52,6 @@ class Transaction(Protocol):
 
     async def commit(self) -> None:
         """Commit."""
-        ...
-
-    async def rollback(self) -> None:
-        """Roll back."""
         ...
 
     async def __aenter__(self) -> None: ...
@@ -125,12 +109,12 @@ class Connection(Protocol):
         """Call back when the connection is gone."""
         ...
 
-    def transaction(self, *, isolation: str | None = None, readonly: bool = False) -> Transaction:
+    def transaction(self) -> Transaction:
         """Return a transaction that has not begun."""
         ...
 
     def get_server_pid(self) -> int:
-        """Return the id of the server's process, as whoever let us in told it."""
+        """Return the id of the server's process, as the server or its proxy reported it."""
         ...
 
     def is_closed(self) -> bool:

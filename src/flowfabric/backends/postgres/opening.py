@@ -78,10 +78,6 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
         """The URL for people: no credentials."""
         return self.where.address
 
-    def asking(self, level: Durability | None) -> Target:
-        """Return this target with at least that level asked for."""
-        return msgspec.structs.replace(self, durability=server_check.strongest(self.durability, level))
-
 
 class Found(msgspec.Struct, frozen=True, kw_only=True):
     """What was found where a URL points."""

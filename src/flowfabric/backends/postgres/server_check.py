@@ -133,9 +133,3 @@ def check_partitions(stored: PartitionCounts, asked: PartitionCounts | None) -> 
             f"{asked.flow}/{asked.budget}/{asked.quota}: counts are fixed when a store is made; leave them out, or "
             "open another store"
         )
-
-
-def strongest(*levels: Durability | None) -> Durability | None:
-    """Return the level that covers all of these; None: none was asked for."""
-    asked = [level for level in levels if level is not None]
-    return max(asked, key=_ORDER.index, default=None)

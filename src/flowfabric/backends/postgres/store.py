@@ -1,12 +1,10 @@
-"""One open store: its connections, what it is, and what every concept's operations share.
+"""One open store: its connections, its layout, and the state that all operations share.
 
-Closing wakes whoever waits, ends what runs in the background, and drops the connections last.
+Closing wakes all waiters, ends background tasks, and drops the connections last.
 """
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 from collections.abc import Callable, Coroutine, Mapping
 from functools import cache
 from typing import Any, Final
@@ -22,14 +20,10 @@ from flowfabric.backends.postgres.opening import Found, Target
 from flowfabric.backends.postgres.pool import Pool
 from flowfabric.backends.wakeups import Wakeups, deliver
 from flowfabric.contract.ids import PartitionCounts
-from flowfabric.contract.states import Durability
-
-FAREWELL_S: Final = 2.0
-"""How long closing waits for what this process still has to tell the store."""
 
 
 class Store:
-    """What every concept's operations share. Made by `open_store`; close it."""
+    """The state that the operations of all concepts share. Made by `open_store`; close it."""
 
     def __init__(self, target: Target, found: Found, clock: ManualClock | None, retention_ms: int) -> None:
         self.target: Final = target
@@ -68,13 +62,9 @@ class Store:
             return None
 
     async def close(self, *, first: Callable[[], Coroutine[Any, Any, None]] | None = None) -> None:
-        """Wake whoever waits, end what runs, drop the connections; `first` runs while they are still there."""
+        """Wake all waiters, end background tasks, drop the connections; `first` runs while they are still there."""
         deliver(self.wakeups.wake_all(closed=CLOSED))
-        if first is not None:
-            with contextlib.suppress(TimeoutError):
-                # What cannot be told in time is found by others, later.
-                await asyncio.wait_for(first(), FAREWELL_S)
-        await self._background.close()
+        await self._background.close(first)
         await self.calls.close()
         await self.pool.close()
 
@@ -85,31 +75,18 @@ def _statements(path: str, schema: str) -> Mapping[str, str]:
 
 
 async def open_store(
-    url: str,
+    url: str | Target,
     *,
     clock: Clock | None = None,
     partitions: PartitionCounts | None = None,
     retention_ms: int | None = None,
-    durability: Durability | None = None,
 ) -> Store:
     """Open a store, made on first use. A clock other than a test's does not count: the server's does.
 
-    `durability` is what acknowledgements must promise at least, beside what the URL asks.
     Raises: Misuse (no server that can keep executions, other partition counts, a schema that is not up to date),
         Corrupt, Unavailable.
     """
-    target = opening.parse(url).asking(durability)
-    return await open_target(target, clock=clock, partitions=partitions, retention_ms=retention_ms)
-
-
-async def open_target(
-    target: Target,
-    *,
-    clock: Clock | None,
-    partitions: PartitionCounts | None,
-    retention_ms: int | None,
-) -> Store:
-    """Open what a URL asks for. Raises: as `open_store`."""
+    target = opening.parse(url) if isinstance(url, str) else url
     manual = clock if isinstance(clock, ManualClock) else None
     found, connection = await opening.prepare(target, clock=manual, partitions=partitions)
     store = Store(

@@ -38,7 +38,7 @@ UNCONFIRMED: Final = "it is done, but no replica has confirmed it in time; repea
 
 
 class Effects(Protocol):
-    """Who has to know what a call changed."""
+    """The receiver of a call's effects on indexes and timers."""
 
     async def head(self, partition: Partition, rid: str, score: int) -> None:
         """Make known that the head of an eligible index is a new one."""
@@ -65,6 +65,16 @@ def failed(error: ServerError) -> Exception:
     if error.code in ("MISCONF", "NOREPLICAS"):
         return Unavailable(f"the store takes no writes: {error.message}")
     return Corrupt(f"the store answered with an error: {error.code} {error.message}")
+
+
+async def ask(
+    client: Client, command: Command, slot: int = GLOBAL_SLOT, timeout_s: float | None = None
+) -> Any:
+    """Send one command that may be repeated, and return its reply. Raises: its error, as `failed`; Unavailable."""
+    (found,) = await client.execute(slot, [command], repeatable=True, timeout_s=timeout_s)
+    if isinstance(found, ServerError):
+        raise failed(found)
+    return found
 
 
 class Calls:

@@ -126,12 +126,6 @@ def parse_level(text: str) -> Durability:
         raise Misuse("durability is memory, fsync or replicated") from None
 
 
-def strongest(*levels: Durability | None) -> Durability | None:
-    """Return the level that covers all of these; None: none was asked for."""
-    asked = [level for level in levels if level is not None]
-    return max(asked, key=_ORDER.index, default=None)
-
-
 def confirmation(tag: str) -> tuple[Command, Command]:
     """Return what follows a mutation on its connection, in the same slot; the last reply counts the replicas.
 

@@ -13,10 +13,9 @@ from typing import Any, Final
 import msgspec
 
 from flowfabric.backends.valkey import keys
-from flowfabric.backends.valkey.calling import Calls, failed
+from flowfabric.backends.valkey.calling import Calls, ask
 from flowfabric.backends.valkey.keys import Partition
 from flowfabric.backends.valkey.scatter import scatter
-from flowfabric.backends.valkey.wire import ServerError
 from flowfabric.contract import limits
 from flowfabric.contract.errors import Unavailable
 
@@ -84,7 +83,7 @@ def _entries(number: int, reply: Sequence[Any]) -> Iterator[Entry]:
 
 
 class Feed:
-    """The feed of a cluster: whoever reads it takes into it what has happened in the partitions."""
+    """The feed of a cluster: its readers gather the changes of the partitions into it."""
 
     def __init__(self, calls: Calls, partitions: Sequence[Partition]) -> None:
         self._calls = calls
@@ -124,11 +123,11 @@ class Feed:
         return 0
 
     async def _learn(self) -> None:
-        """Read up to where the partitions have been gathered, if somebody else has done that."""
-        (version,) = await self._read(("HGET", keys.GATHERED, "v"))
+        """Read up to where the partitions have been gathered, if another process has done that."""
+        version = await ask(self._calls.client, ("HGET", keys.GATHERED, "v"))
         if int(version or 0) == self._version:
             return
-        (found,) = await self._read(("HGETALL", keys.GATHERED))
+        found = await ask(self._calls.client, ("HGETALL", keys.GATHERED))
         self._version = int(found.pop(b"v", 0))
         self._places = {int(each): _read_place(place) for each, place in found.items()}
 
@@ -171,7 +170,7 @@ class Feed:
 
     async def read(self, number: int, count: int) -> list[Any]:
         """Read the feed from an entry on."""
-        (found,) = await self._read(("XRANGE", keys.FEED, f"0-{number}", "+", "COUNT", count))
+        found = await ask(self._calls.client, ("XRANGE", keys.FEED, f"0-{number}", "+", "COUNT", count))
         return found
 
     async def begin_again(self, places: Sequence[int]) -> Place:
@@ -194,13 +193,6 @@ class Feed:
                     return place
                 place = entry.place
         return place
-
-    async def _read(self, command: tuple[Any, ...]) -> list[Any]:
-        replies = await self._calls.client.execute(keys.GLOBAL_SLOT, [command], repeatable=True)
-        for reply in replies:
-            if isinstance(reply, ServerError):
-                raise failed(reply)
-        return list(replies)
 
 
 def _written(place: Place) -> str:

@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from flowfabric.backends.valkey import durability, keys, server_check
-from flowfabric.backends.valkey.calling import failed
+from flowfabric.backends.valkey.calling import ask, failed
 from flowfabric.backends.valkey.durability import Persistence, Promise
 from flowfabric.backends.valkey.server_check import Layout, Server
 from flowfabric.backends.valkey.wire import Address, Client, Command, Reply, ServerError, parse_url
@@ -43,10 +43,6 @@ class Target(msgspec.Struct, frozen=True):
     address: Address
     durability: Durability | None
     """What acknowledgements must promise at least; None: whatever the servers are set to."""
-
-    def asking(self, level: Durability | None) -> Target:
-        """Return this target with at least that level asked for."""
-        return msgspec.structs.replace(self, durability=durability.strongest(self.durability, level))
 
 
 class Found(msgspec.Struct, frozen=True, kw_only=True):
@@ -104,13 +100,8 @@ async def inspect(client: Client, asked: Durability | None) -> Found:
 
 async def read_time(client: Client) -> int:
     """Return the store's time in milliseconds."""
-    (time,) = await client.execute(keys.GLOBAL_SLOT, [("TIME",)], repeatable=True)
-    if isinstance(time, ServerError):
-        raise failed(time)
-    if not isinstance(time, list) or not all(isinstance(part, bytes) for part in time):
-        raise Corrupt("the store does not tell the time")
-    seconds, microseconds = (int(_text(part)) for part in time)
-    return seconds * 1_000 + microseconds // 1_000
+    seconds, microseconds = await ask(client, ("TIME",))
+    return int(seconds) * 1_000 + int(microseconds) // 1_000
 
 
 async def agree(client: Client, partitions: PartitionCounts | None, now_ms: int) -> Layout:

@@ -16,7 +16,6 @@ from msgspec.structs import asdict
 
 from flowfabric.backends import columns
 from flowfabric.backends.definitions import decode_definition
-from flowfabric.backends.vectors import VECTORS
 from flowfabric.contract.attempt import AttemptRecord, Failure
 from flowfabric.contract.errors import Corrupt
 from flowfabric.contract.execution import (
@@ -35,7 +34,6 @@ from flowfabric.contract.states import (
     FailureClass,
     GrantPurpose,
     LeaseEventName,
-    OwnershipState,
     StreamClosedReason,
 )
 from flowfabric.contract.stream import StreamRecord
@@ -374,11 +372,6 @@ def stream_of(data: bytes | None, document: bytes | None = None) -> StreamRecord
     if not data:
         return None
     return StreamRecord(**asdict(unpack(data, PackedStream)), document=msgspec.Raw(document or b"{}"))
-
-
-def is_leased(packed: Packed) -> bool:
-    """Say whether the lease is held, as far as is recorded."""
-    return VECTORS[packed.vector].ownership_state is OwnershipState.LEASED
 
 
 def record_of(packed: Packed, fields: Sequence[bytes | None]) -> ExecutionRecord:

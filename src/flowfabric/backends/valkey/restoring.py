@@ -16,7 +16,7 @@ import msgspec
 
 from flowfabric.backends.migrations import Kept
 from flowfabric.backends.valkey import keys, opening, server_check
-from flowfabric.backends.valkey.calling import failed
+from flowfabric.backends.valkey.calling import ask, failed
 from flowfabric.backends.valkey.keys import Partitions
 from flowfabric.backends.valkey.wire import (
     Address,
@@ -66,10 +66,7 @@ async def look_at_older(url: str) -> Kept | None:
             return None
         executions = 0
         for partition in Partitions(layout.flow).all:
-            (count,) = await client.execute(partition.slot, [("ZCARD", partition.all)], repeatable=True)
-            if isinstance(count, ServerError):
-                raise failed(count)
-            executions += _number(count)
+            executions += await ask(client, ("ZCARD", partition.all), partition.slot)
     finally:
         await client.close()
     return Kept(
@@ -190,17 +187,11 @@ async def _database(client: Client, wanted: int) -> int:
 
 
 async def _has_meta(client: Client) -> bool:
-    (found,) = await client.execute(keys.GLOBAL_SLOT, [("EXISTS", keys.META)], repeatable=True)
-    if isinstance(found, ServerError):
-        raise failed(found)
-    return found == 1
+    return await ask(client, ("EXISTS", keys.META)) == 1
 
 
 async def _ask(client: Client, *command: Argument) -> Reply:
-    (reply,) = await client.execute(keys.GLOBAL_SLOT, [command], repeatable=True, timeout_s=TIMEOUT_S)
-    if isinstance(reply, ServerError):
-        raise failed(reply)
-    return reply
+    return await ask(client, command, timeout_s=TIMEOUT_S)
 
 
 def _number(reply: Answer) -> int:

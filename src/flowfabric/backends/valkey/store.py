@@ -1,13 +1,12 @@
-"""One open store: its connections, its library, what it is, and what every concept's operations share.
+"""One open store: its connections, its library, its layout, and the state that all operations share.
 
 Opening looks at every primary before anything is written, agrees with other processes on what the store is, loads the
-library and the catalog, and listens. Closing wakes whoever waits, ends what runs in the background, and drops the
+library and the catalog, and listens. Closing wakes all waiters, ends background tasks, and drops the
 connections last.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Coroutine
@@ -29,17 +28,13 @@ from flowfabric.backends.wakeups import Wakeups, deliver
 from flowfabric.contract import limits
 from flowfabric.contract.errors import Corrupt, Misuse, Unavailable
 from flowfabric.contract.ids import PartitionCounts
-from flowfabric.contract.states import Durability
 from flowfabric.telemetry import log
 
 _LOG: Final = log.get_logger("flowfabric.backends.valkey")
 
-FAREWELL_S: Final = 2.0
-"""How long closing waits for what this process still has to tell the store."""
-
 
 class Store:
-    """What every concept's operations share. Made by `open_store`; close it."""
+    """The state that the operations of all concepts share. Made by `open_store`; close it."""
 
     def __init__(
         self,
@@ -92,13 +87,9 @@ class Store:
         self.spawn(self.registration.keep_registered())
 
     async def close(self, *, first: Callable[[], Coroutine[Any, Any, None]] | None = None) -> None:
-        """Wake whoever waits, end what runs, drop the connections; `first` runs while they are still there."""
+        """Wake all waiters, end background tasks, drop the connections; `first` runs while they are still there."""
         deliver(self.wakeups.wake_all(closed=CLOSED))
-        if first is not None:
-            with contextlib.suppress(TimeoutError):
-                # What cannot be told in time is found by others, later.
-                await asyncio.wait_for(first(), FAREWELL_S)
-        await self._background.close()
+        await self._background.close(first)
         await self.client.close()
         await self.catalog.close()
         await self.loader.close()
@@ -134,31 +125,18 @@ class Store:
 
 
 async def open_store(
-    url: str,
+    url: str | Target,
     *,
     clock: Clock | None = None,
     partitions: PartitionCounts | None = None,
     retention_ms: int | None = None,
-    durability: Durability | None = None,
 ) -> Store:
     """Open a store, made on first use. A clock other than a test's does not count: the servers' does.
 
-    `durability` is what acknowledgements must promise at least, beside what the URL asks.
     Raises: Misuse (no Valkey that can keep executions, other partition counts, a newer layout, an older one that others
         have open, a wrong password), Corrupt, Unavailable.
     """
-    target = opening.parse(url).asking(durability)
-    return await open_target(target, clock=clock, partitions=partitions, retention_ms=retention_ms)
-
-
-async def open_target(
-    target: Target,
-    *,
-    clock: Clock | None,
-    partitions: PartitionCounts | None,
-    retention_ms: int | None,
-) -> Store:
-    """Open what a URL asks for. Raises: as `open_store`."""
+    target = opening.parse(url) if isinstance(url, str) else url
     client = await connect(target.address)
     try:
         found = await opening.inspect(client, target.durability)

@@ -17,7 +17,7 @@ import msgspec
 from flowfabric.backends import holders, reply
 from flowfabric.backends.definitions import decode_document
 from flowfabric.backends.valkey import keys, server_check
-from flowfabric.backends.valkey.calling import Calls, failed
+from flowfabric.backends.valkey.calling import Calls, ask, failed
 from flowfabric.backends.valkey.keys import Partition, Partitions
 from flowfabric.backends.valkey.library import PREFIX
 from flowfabric.backends.valkey.library_loading import REGISTER_EVERY_S
@@ -131,10 +131,4 @@ def _fields(line: str) -> Iterator[tuple[str, str]]:
 
 
 async def _write(client: Client, layout: Layout) -> None:
-    (answer,) = await client.execute(
-        keys.GLOBAL_SLOT,
-        [("HSET", keys.META, server_check.LAYOUT_FIELD, msgspec.json.encode(layout))],
-        repeatable=True,
-    )
-    if isinstance(answer, ServerError):
-        raise failed(answer)
+    await ask(client, ("HSET", keys.META, server_check.LAYOUT_FIELD, msgspec.json.encode(layout)))
