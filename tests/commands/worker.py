@@ -11,5 +11,8 @@ FIELDS: Final[dict[str, dict[str, Any]]] = {
     "mark_dead": {"worker_instance": "w-1"},
     "expire": {"worker_instance": "w-1"},
     "read_task": {"kind": "k"},
+    "retire_version": {"version": "1.0"},
 }
-UNPUBLISHED: Final = frozenset({"heartbeat", "list", "listen", "mark_dead", "read_task", "register"})
+UNPUBLISHED: Final = frozenset(
+    {"heartbeat", "list", "list_versions", "listen", "mark_dead", "read_task", "register", "retire_version"}
+)

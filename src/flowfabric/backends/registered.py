@@ -1,4 +1,4 @@
-"""Finding one worker in the registry, which is listed in the order of names."""
+"""Reading the worker registry, which is listed in the order of names."""
 
 from __future__ import annotations
 
@@ -23,3 +23,15 @@ async def find_worker(
         if page.next_cursor is None:
             return None
         command = msgspec.structs.replace(command, cursor=page.next_cursor)
+
+
+async def all_workers(
+    read: Callable[[WorkerList], Awaitable[WorkerPage]], namespace: Namespace
+) -> list[WorkerInfo]:
+    """Return every registered instance, alive or not."""
+    page = await read(WorkerList(namespace=namespace))
+    found = list(page.workers)
+    while page.next_cursor is not None:
+        page = await read(WorkerList(namespace=namespace, cursor=page.next_cursor))
+        found += page.workers
+    return found

@@ -92,7 +92,9 @@ class ClaimWaiter(Waiter):
 
     def fits(self, topic: Topic) -> bool:
         """Say whether it could take this work."""
-        return (not self.kinds or topic.kind in self.kinds) and fits(self.capabilities, topic.required)
+        return (not self.kinds or topic.kind in self.kinds) and fits(
+            self.capabilities, topic.lane, topic.kind, topic.required
+        )
 
 
 class TimerWaiter(Waiter):

@@ -113,6 +113,11 @@ COMMANDS: Final[Mapping[str, Command]] = {
     "budget": Command("budgets", OPERATE, "Define budgets, raise them, see what was spent."),
     "quota": Command("quotas", OPERATE, "Limit how many runs go on at once, and how many start in a period."),
     "workers": Command("workers", OPERATE, "Look at workers; declare one dead."),
+    "versions": Command(
+        "versions",
+        OPERATE,
+        "Show how many runs each version of your code still has, and whether its workers may be stopped.",
+    ),
     "audit": Command("auditing", OPERATE, "Show the changes made through a server, newest first."),
     "export": Command(
         "exporting",

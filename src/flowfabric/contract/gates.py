@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Final
 
+from flowfabric.contract import tracks
+
 GATE: Final = "@limits:"
 """Begins the capability that names the gates of an execution: the book they are in, then each gate."""
 ENTERS: Final = "@enters:"
@@ -21,8 +23,8 @@ _JOINT: Final = "+"
 
 
 def is_note(capability: str) -> bool:
-    """Say whether a capability only says something about gates."""
-    return capability.startswith((GATE, ENTERS, SHUNS))
+    """Say whether a capability only says something about gates or tracks."""
+    return capability.startswith((GATE, ENTERS, SHUNS, tracks.LEAVES))
 
 
 def join(book: str, gates: Iterable[str]) -> str:
@@ -51,8 +53,12 @@ def plain(capabilities: Iterable[str]) -> tuple[str, ...]:
     return tuple(each for each in capabilities if not each.startswith(GATE))
 
 
-def fits(capabilities: Collection[str], required: Iterable[str]) -> bool:
-    """Say whether a claim with these capabilities may take work that requires those."""
+def fits(capabilities: Collection[str], lane: str, kind: str, required: Collection[str]) -> bool:
+    """Say whether a claim with these capabilities may take the runs of a route."""
+    if tracks.LEAVES in capabilities and tracks.is_left(
+        capabilities, lane, kind, plain(required), tracks.track_of(required)
+    ):
+        return False
     gates: list[str] = []
     for each in required:
         if each in capabilities:

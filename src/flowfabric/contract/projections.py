@@ -36,6 +36,7 @@ from flowfabric.contract.indexing import is_ready
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.states import (
     LANE_ACCEPTS_CLAIMS,
+    AttemptState,
     BlockingReason,
     EligibilityState,
     FailureClass,
@@ -45,6 +46,7 @@ from flowfabric.contract.states import (
     PublicState,
     TerminalOutcome,
 )
+from flowfabric.contract.versions import version_of
 from flowfabric.contract.worker import DRAINING, STUCK, WorkerRecord, is_blocked, number_of
 
 
@@ -72,7 +74,14 @@ def info(loaded: Loaded) -> ExecutionInfo:
         not_before_ms=record.not_before_ms,
         progress=record.progress,
         failure=record.failure,
+        version=_version(record),
     )
+
+
+def _version(record: ExecutionRecord) -> str | None:
+    if record.attempt is None or record.state.attempt_state is AttemptState.PENDING_REPLAY_ATTEMPT:
+        return None
+    return version_of(record.attempt.worker_instance)
 
 
 def context(loaded: Loaded, payload: Payload) -> ExecutionContext:

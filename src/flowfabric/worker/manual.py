@@ -23,7 +23,6 @@ from flowfabric.contract.ids import (
     LeaseId,
     Namespace,
     WorkerId,
-    WorkerInstance,
 )
 from flowfabric.contract.lease import (
     Lease,
@@ -39,7 +38,7 @@ from flowfabric.telemetry import log, metrics
 from flowfabric.virtual_time import loop_time
 from flowfabric.worker.app import names
 from flowfabric.worker.heartbeat import LeaseKeeper, StoresFactory
-from flowfabric.worker.identity import default_instance
+from flowfabric.worker.identity import instance_name
 from flowfabric.worker.instance import Instance
 from flowfabric.worker.manual_task import ClaimedTask, with_input
 
@@ -87,7 +86,7 @@ class WorkerClient:
         self._grant_ids: dict[tuple[str, int], tuple[LeaseId, AttemptId]] = {}
         self.registration: Final = WorkerRegister(
             worker_id=WorkerId(worker_id),
-            worker_instance=WorkerInstance(instance or default_instance(worker_id)),
+            worker_instance=instance_name(worker_id, instance),
             namespace=Namespace(namespace),
             lanes=tuple(Lane(lane) for lane in names(chosen_queues, "queues")),
             kinds=tuple(Kind(kind) for kind in names(either(tasks, kinds, "tasks") or (), "tasks")),

@@ -83,7 +83,8 @@ class Catalog:
                 route.id
                 for lane in dict.fromkeys(command.lanes)
                 for route in self._by_lane.get((command.namespace, lane), ())
-                if (not kind_set or route.kind in kind_set) and fits(capabilities, route.required)
+                if (not kind_set or route.kind in kind_set)
+                and fits(capabilities, lane, route.kind, route.required)
             )
         return known
 

@@ -172,7 +172,8 @@ class Catalog:
                 found += [
                     route
                     for route in self._routes_of(snapshot, command.namespace, lane)
-                    if (not kind_set or route.topic.kind in kind_set) and fits(capabilities, route.required)
+                    if (not kind_set or route.topic.kind in kind_set)
+                    and fits(capabilities, lane, route.topic.kind, route.required)
                 ]
             known = tuple(found)
             self._fitting[key] = known

@@ -108,7 +108,8 @@ class Catalog:
                 for lane in dict.fromkeys(command.lanes)
                 if self.lane_state(lane) in LANE_ACCEPTS_CLAIMS
                 for route in self._by_lane.get((command.namespace, lane), ())
-                if (not kind_set or route.kind in kind_set) and fits(capabilities, route.required)
+                if (not kind_set or route.kind in kind_set)
+                and fits(capabilities, lane, route.kind, route.required)
             )
         return known
 

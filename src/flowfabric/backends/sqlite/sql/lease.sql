@@ -22,3 +22,9 @@ ORDER BY lost_at_ms, uuid LIMIT 1 OFFSET ?;
 
 -- name: history_page
 SELECT body FROM event WHERE seq = ? AND id > ? ORDER BY id LIMIT ?;
+
+-- name: reroute_execution
+UPDATE execution SET route_id = ? WHERE seq = ?;
+
+-- name: reroute_definition
+UPDATE definition SET definition = ? WHERE seq = ?;

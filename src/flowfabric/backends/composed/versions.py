@@ -1,0 +1,238 @@
+"""Claims of workers with a version, and the operations on versions. `rules.version` decides.
+
+A claim that leases another version's run moves it to that version's track and takes the lease back, before a worker or
+a limit sees it. From then on other versions' claims pass the run by. A claim without a version skips all of this.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from flowfabric.backends.claim_ids import Asking, ClaimIds
+from flowfabric.backends.claiming import HAND_BACK_WITHIN_S
+from flowfabric.backends.composed.hiding import create_hidden
+from flowfabric.backends.deciding import Decided
+from flowfabric.backends.losses import read_events
+from flowfabric.backends.registered import all_workers
+from flowfabric.contract.errors import ExecutionNotFound, FlowFabricError, RouteLimitExceeded
+from flowfabric.contract.execution import ExecutionDefinition, ExecutionList
+from flowfabric.contract.execution_lists import LIVE
+from flowfabric.contract.ids import ExecutionId, Kind, LeaseId, Namespace, WorkerInstance
+from flowfabric.contract.lease import Lease, LeaseClaim, LeaseRelease, LeasesClaimed
+from flowfabric.contract.limit import BOOK_LANE, book_id, book_of
+from flowfabric.contract.states import OwnershipState
+from flowfabric.contract.versions import (
+    VersionInfo,
+    VersionList,
+    VersionPage,
+    VersionRetire,
+    VersionsRetired,
+    version_of,
+)
+from flowfabric.deadlines import within
+from flowfabric.rules import version as rules
+from flowfabric.rules.decision import Decision
+
+FRESH_S: Final = 1.0
+"""How long a reading of the registry serves, and how long a claim waits while it leaves runs to others."""
+PASSES_MAX: Final = 64
+"""How often a claim whose wait is over looks again because all of its leases were turned back."""
+REMEMBERED_MAX: Final = 4_096
+
+Look = Callable[[LeaseClaim], Awaitable[LeasesClaimed]]
+Reroute = Callable[[ExecutionDefinition, LeaseId], Awaitable[bool]]
+"""Stores a definition with another route while a lease holds its run; returns whether it did."""
+
+
+class _Reading(NamedTuple):
+    fleet: rules.Fleet
+    leaves: tuple[str, ...]
+    fresh_until: float
+
+    @property
+    def is_fresh(self) -> bool:
+        return time.monotonic() < self.fresh_until
+
+
+class Versions:
+    """The versioned claims of one process."""
+
+    def __init__(self, decided: Decided, reroute: Reroute) -> None:
+        self._decided: Final = decided
+        self._reroute: Final = reroute
+        self._claim_ids: Final = ClaimIds()
+        self._readings: Final[dict[tuple[Namespace, str], _Reading]] = {}
+
+    def claim(self, look: Look, command: LeaseClaim) -> Awaitable[LeasesClaimed]:
+        """Claim the runs that the worker's version may run."""
+        version = version_of(command.worker_instance)
+        return look(command) if version is None else self._claim(look, command, version)
+
+    async def _claim(self, look: Look, command: LeaseClaim, version: str) -> LeasesClaimed:
+        command.check()
+        asking = self._claim_ids.ask(command)
+        until = time.monotonic() + command.wait_ms / 1_000
+        passes = 0
+        while True:
+            leaves = (await self._reading(command.namespace, version)).leaves
+            left_s = max(0.0, until - time.monotonic())
+            # The other version may be gone soon, and nothing wakes this claim then.
+            is_last = not leaves or left_s <= FRESH_S
+            wait_ms = int((left_s if is_last else FRESH_S) * 1_000)
+            capabilities = (*command.capabilities, *leaves)
+            leases = (await look(replace(command, capabilities=capabilities, wait_ms=wait_ms))).leases
+            kept = await self._sort_out(asking, leases, version) if leases else ()
+            passes += 1
+            if kept or (is_last and not leases) or (left_s == 0 and passes >= PASSES_MAX):
+                return LeasesClaimed(leases=kept)
+
+    async def _sort_out(self, asking: Asking, leases: Sequence[Lease], version: str) -> tuple[Lease, ...]:
+        """Return the leases that stay with the claim. If the caller goes away meanwhile, they are released."""
+        known = self._readings.get((leases[0].namespace, version))
+        if (
+            known is not None
+            and known.is_fresh
+            and version not in known.fleet.retired
+            and all(map(rules.is_new, leases))
+        ):
+            return asking.take(replace(lease, version=version) for lease in leases)
+        sorting = asyncio.create_task(self._place(leases, version))
+        try:
+            return asking.take(await asyncio.shield(sorting))
+        except asyncio.CancelledError:
+            with suppress(FlowFabricError, TimeoutError):
+                async with within(HAND_BACK_WITHIN_S):
+                    unheard = map(LeaseRelease.unheard, asking.give_up(await sorting))
+                    await asyncio.gather(*map(self._decided.stores["lease"].release, unheard))
+            raise
+
+    async def _place(self, leases: Sequence[Lease], version: str) -> Sequence[Lease]:
+        """Turn back the leases that belong elsewhere, and return the rest."""
+        namespace = leases[0].namespace
+        try:
+            reads = {at: self._runner(lease) for at, lease in enumerate(leases) if not rules.is_new(lease)}
+            runners = dict(zip(reads, await asyncio.gather(*reads.values()), strict=True))
+            fleet = (await self._reading(namespace, version)).fleet
+            owners = [version_of(runners.get(at)) for at in range(len(leases))]
+            # Only a reading from after the lease proves that a version is gone.
+            if any(
+                owner not in (None, version) and owner not in fleet.takers(lease)
+                for lease, owner in zip(leases, owners, strict=True)
+            ):
+                fleet = (await self._read(namespace, version, has_others=True)).fleet
+        except FlowFabricError:  # the leases name no version then, so the worker checks them itself
+            return leases
+        places = [
+            rules.place(fleet, lease, version, owner) for lease, owner in zip(leases, owners, strict=True)
+        ]
+        await asyncio.gather(
+            *(self._move(leases[at], place, runners.get(at)) for at, place in enumerate(places) if place)
+        )
+        return [replace(leases[at], version=version) for at, place in enumerate(places) if place is None]
+
+    async def _runner(self, lease: Lease) -> WorkerInstance | None:
+        def ask(_: str, command: Any) -> Awaitable[Any]:
+            return self._decided.stores["lease"].history(command)
+
+        return rules.last_runner(await read_events(ask, lease.execution_id, lease.lease_epoch), lease)
+
+    async def _move(self, lease: Lease, place: rules.Elsewhere, runner: WorkerInstance | None) -> None:
+        """Put a run on its track and take the lease back. If the store fails, the lease runs out."""
+        decide, is_moved = self._decided.decide, False
+        with suppress(FlowFabricError):
+            found = await decide(lease.execution_id, lambda loaded, _: Decision(reply=loaded.definition))
+            moved = rules.on_track(found, place.track)
+            with suppress(RouteLimitExceeded):  # then a short delay keeps this claim from taking it again
+                is_moved = moved.route == found.route or await self._reroute(moved, lease.lease_id)
+            await decide(
+                lease.execution_id,
+                lambda loaded, now_ms: rules.turn_back(
+                    loaded, lease.fence, runner, now_ms, is_delayed=not is_moved
+                ),
+                fence=lease.fence,
+            )
+
+    async def _reading(self, namespace: Namespace, version: str) -> _Reading:
+        known = self._readings.get((namespace, version))
+        if known is not None and known.is_fresh:
+            return known
+        return await self._read(namespace, version, has_others=known is not None and bool(known.leaves))
+
+    async def _read(self, namespace: Namespace, version: str, *, has_others: bool) -> _Reading:
+        """Read the fleet. The registry is read only during a deploy: from the first run of another version on."""
+        fresh_until = time.monotonic() + FRESH_S
+        retired = await _read_retired(self._decided, namespace)
+        is_needed = has_others or version in retired
+        workers = await all_workers(self._decided.stores["worker"].list, namespace) if is_needed else ()
+        fleet = rules.fleet_of(workers, retired)
+        if len(self._readings) >= REMEMBERED_MAX:
+            self._readings.clear()
+        reading = self._readings[namespace, version] = _Reading(
+            fleet, rules.leaves(fleet, version), fresh_until
+        )
+        return reading
+
+
+async def list_versions(decided: Decided, command: VersionList) -> VersionPage:
+    """Count live workers, and one page of unfinished runs."""
+    command.check()
+    page = await decided.stores["execution"].list(
+        ExecutionList(namespace=command.namespace, states=LIVE, cursor=command.cursor, limit=command.limit)
+    )
+    runs = Counter(info.version for info in page.executions)
+    leased = OwnershipState.LEASED
+    running = Counter(info.version for info in page.executions if info.state_vector.ownership_state is leased)
+    registered = await all_workers(decided.stores["worker"].list, command.namespace)
+    workers = Counter(version_of(each.worker_instance) for each in registered if rules.takes_runs(each))
+    retired = await _read_retired(decided, command.namespace)
+    found = (
+        VersionInfo(
+            version=each,
+            workers=workers[each],
+            retired=each in retired,
+            runs=runs[each],
+            running=running[each],
+        )
+        for each in sorted(filter(None, {*runs, *workers}))
+    )
+    return VersionPage(versions=tuple(found), next_cursor=page.next_cursor)
+
+
+async def retire_version(decided: Decided, command: VersionRetire) -> VersionsRetired:
+    """Retire a version, or bring it back."""
+    command.check()
+    keeper = _keeper(decided, command.namespace)
+    await create_hidden(
+        decided, keeper, Namespace("flowfabric/versions"), BOOK_LANE, Kind("flowfabric/versions")
+    )
+    retired = await decided.together(
+        [keeper], lambda view: rules.retire(view, keeper, command), (rules.RETIRED_KEY,)
+    )
+    return VersionsRetired(retired=retired)
+
+
+async def _read_retired(decided: Decided, namespace: Namespace) -> tuple[str, ...]:
+    try:
+        return await decided.decide(
+            _keeper(decided, namespace),
+            lambda loaded, _: Decision(reply=rules.read_retired(loaded)),
+            wants=(rules.RETIRED_KEY,),
+        )
+    except ExecutionNotFound:
+        return ()
+
+
+def _keeper(decided: Decided, namespace: Namespace) -> ExecutionId:
+    """Name the hidden run that keeps a namespace's retired versions. No namespace has a space in its name."""
+    assert decided.home is not None, "it belongs to a backend"
+    return book_id(book_of(f"versions of {namespace}"), decided.home.partitions)
+
+
+COMPOSED: Final = {"list_versions": list_versions, "retire_version": retire_version}
