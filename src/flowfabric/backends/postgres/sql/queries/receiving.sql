@@ -47,3 +47,7 @@ FROM ff.execution e, unnest(
 ) AS f
 WHERE e.id = $1::uuid
 ON CONFLICT DO NOTHING;
+
+-- name: stamps
+SELECT e.id::text, e.last_mutation_at_ms, e.history_count, e.retention_due_at_ms FROM ff.execution e
+WHERE e.id = ANY ($1::uuid[]) AND e.vector IN (@TERMINAL@) AND e.settle_at_ms IS NULL;
