@@ -2,7 +2,7 @@
 
 Work that quotas or budgets hold down requires a capability that no worker has: it names the gate of each of its limits.
 So it waits on a route of its own, and a claim is let in unless it shuns one of these gates. Which claims do, and who
-may start in the end, is decided by `backends.composed.admission`. What must stay true: a claim that says nothing about
+may start in the end, is decided by `backends.composed.limits`. What must stay true: a claim that says nothing about
 gates is let through all of them, and is admitted afterwards.
 """
 
