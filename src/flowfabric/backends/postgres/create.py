@@ -15,24 +15,24 @@ from typing import Final
 
 import msgspec
 
+from flowfabric.backends.creating import Created, Outcome, create_chunks
 from flowfabric.backends.postgres import shapes
 from flowfabric.backends.postgres.batching import Batch
 from flowfabric.backends.postgres.calling import CALL_TIMEOUT_S, refusal
 from flowfabric.backends.postgres.catalog import Catalog, is_stale
 from flowfabric.backends.postgres.pool import Record, ran_out_of_time
-from flowfabric.backends.postgres.shapes import Created, Prepared
+from flowfabric.backends.postgres.shapes import Prepared
 from flowfabric.backends.postgres.store import Store
 from flowfabric.backends.reply import Again
 from flowfabric.contract.errors import (
     Corrupt,
     FlowFabricError,
     InvalidInput,
-    OutcomeUnknown,
     Refused,
     ResourceExhausted,
     Unavailable,
 )
-from flowfabric.contract.execution import ExecutionCreate, ExecutionCreateMany, ExecutionsCreated, ItemRefused
+from flowfabric.contract.execution import ExecutionCreate, ExecutionCreateMany, ExecutionsCreated
 from flowfabric.contract.ids import ExecutionId
 
 CHUNKS_AT_ONCE: Final = 2
@@ -40,14 +40,12 @@ CREATE: Final = Batch(
     function=shapes.FUNCTION, types=shapes.TYPES, columns=shapes.ANSWERED, most=256, is_heavy=True
 )
 KEY_TAKEN: Final = "key_taken"
-"""What the function answers a create whose idempotency key an open transaction has taken."""
+"""The function's answer to a create whose idempotency key an open transaction has taken."""
 APART: Final = msgspec.structs.replace(CREATE, most=shapes.CHUNK)
 """The same with a queue of its own, for those that come again: they take a while."""
 LOOK_AGAIN_S: Final = 0.25
 _TRIES: Final = 8
 _TAKEN: Final = "an open transaction has this idempotency key; nothing was executed"
-
-Outcome = Created | FlowFabricError
 
 
 class _Many:
@@ -57,8 +55,6 @@ class _Many:
         self.until: Final = time.monotonic() + CALL_TIMEOUT_S
         self.window: Final = asyncio.Semaphore(CHUNKS_AT_ONCE)
         self.failure: Unavailable | ResourceExhausted | None = None
-        self.answered: bool = False
-        """Some of it was created."""
 
 
 class Creator:
@@ -107,28 +103,8 @@ class Creator:
         command.check()
         await self._catalog.ensure()
         many = _Many()
-        outcomes = await asyncio.gather(
-            *(self._create_chunk(many, chunk) for chunk in shapes.chunks(command.executions)),
-            return_exceptions=True,
-        )
-        for outcome in outcomes:
-            if isinstance(outcome, BaseException) and not isinstance(
-                outcome, (Unavailable, ResourceExhausted)
-            ):
-                raise outcome
-        if many.failure is not None:
-            if not many.answered and not isinstance(many.failure, OutcomeUnknown):
-                raise many.failure
-            raise OutcomeUnknown(
-                f"part of the batch was created, then: {many.failure.message}; repeat the batch"
-            ) from many.failure
-        return ExecutionsCreated(
-            results=tuple(
-                _result_of(item)
-                for outcome in outcomes
-                if not isinstance(outcome, BaseException)
-                for item in outcome
-            )
+        return await create_chunks(
+            self._create_chunk(many, each) for each in shapes.chunks(command.executions)
         )
 
     async def _create_chunk(self, many: _Many, items: Sequence[ExecutionCreate]) -> list[Outcome]:
@@ -144,9 +120,7 @@ class Creator:
                 raise
         taken = [item for item, outcome in zip(items, found, strict=True) if outcome is None]
         later = iter(await self._create_each(taken, APART, many.until))
-        outcomes = [outcome if outcome is not None else next(later) for outcome in found]
-        many.answered |= any(not isinstance(outcome, FlowFabricError) for outcome in outcomes)
-        return outcomes
+        return [outcome if outcome is not None else next(later) for outcome in found]
 
     async def _send(self, items: Sequence[ExecutionCreate], until: float) -> Sequence[Outcome | None]:
         """Create what can be created now; None: an open transaction has its key."""
@@ -213,14 +187,3 @@ def _outcome(prepared: Prepared, row: Record) -> Outcome:
     if not isinstance(found, FlowFabricError):
         raise Corrupt("a create was answered with a code that is not a refusal")
     return found
-
-
-def _result_of(outcome: Outcome) -> Created | ItemRefused:
-    if isinstance(outcome, FlowFabricError):
-        return ItemRefused(
-            code=outcome.code,
-            message=outcome.message,
-            retryable=outcome.retryable,
-            details=outcome.details,
-        )
-    return outcome

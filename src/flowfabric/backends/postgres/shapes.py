@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
+from flowfabric.backends.creating import Created
 from flowfabric.backends.definitions import encode_definition
 from flowfabric.contract import ids, limits
 from flowfabric.contract.creating import define, place, priority_of
@@ -55,8 +56,6 @@ CHUNK: Final = 128
 CHUNK_BYTES: Final = 4 * 1024 * 1024
 """Of payloads, unless one alone has more."""
 UNSETTLED: Final = "the defaults of this task change too fast; nothing was created"
-
-Created = ExecutionCreated | ExecutionDuplicate
 
 _DEFAULTS: Final = msgspec.json.Decoder(KindDefaults)
 _ENCODE: Final = msgspec.json.Encoder().encode

@@ -2,28 +2,24 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Final
 
 from flowfabric.backends import assets
+from flowfabric.backends.creating import Created, Outcome, create_chunks
 from flowfabric.backends.sqlite import rows
 from flowfabric.backends.sqlite.apply import store_new
 from flowfabric.backends.sqlite.writer import Transaction, Writer
 from flowfabric.contract import ids, limits
 from flowfabric.contract.errors import (
-    FlowFabricError,
     IdempotencyConflict,
-    OutcomeUnknown,
     Refused,
     Unavailable,
 )
 from flowfabric.contract.execution import (
     ExecutionCreate,
-    ExecutionCreated,
     ExecutionCreateMany,
     ExecutionDuplicate,
     ExecutionsCreated,
-    ItemRefused,
 )
 from flowfabric.contract.ids import ExecutionId, PartitionCounts
 from flowfabric.rules import execution as rules
@@ -31,9 +27,7 @@ from flowfabric.rules.decision import Decision
 
 _SQL: Final = assets.named("flowfabric.backends.sqlite", "sql/create.sql")
 CHUNK: Final = 64
-"""Items of a batch that run without letting anybody else in between."""
-
-Created = ExecutionCreated | ExecutionDuplicate
+"""Items of a batch that run without other operations in between."""
 
 
 class Creator:
@@ -54,40 +48,20 @@ class Creator:
         command.check()
         items = command.executions
         chunks = [items[start : start + CHUNK] for start in range(0, len(items), CHUNK)]
-        outcomes = await asyncio.gather(
-            *(
-                self._writer.write(
-                    lambda transaction, chunk=chunk: [self._create_item(transaction, item) for item in chunk],
-                    weight=len(chunk),
-                )
-                for chunk in chunks
-            ),
-            return_exceptions=True,
-        )
-        failed = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
-        if failed:
-            if len(failed) < len(outcomes) and isinstance(failed[0], FlowFabricError):
-                raise OutcomeUnknown(
-                    f"part of the batch was created, then: {failed[0].message}; repeat the batch"
-                ) from failed[0]
-            raise failed[0]
-        return ExecutionsCreated(
-            results=tuple(
-                item for outcome in outcomes if not isinstance(outcome, BaseException) for item in outcome
+        return await create_chunks(
+            self._writer.write(
+                lambda transaction, chunk=chunk: [self._create_item(transaction, item) for item in chunk],
+                weight=len(chunk),
             )
+            for chunk in chunks
         )
 
-    def _create_item(self, transaction: Transaction, command: ExecutionCreate) -> Created | ItemRefused:
+    def _create_item(self, transaction: Transaction, command: ExecutionCreate) -> Outcome:
         try:
             command.check()
             return self._create(transaction, command)
         except (Refused, Unavailable) as refusal:
-            return ItemRefused(
-                code=refusal.code,
-                message=refusal.message,
-                retryable=refusal.retryable,
-                details=refusal.details,
-            )
+            return refusal
 
     def _create(self, transaction: Transaction, command: ExecutionCreate) -> Created:
         misplaced = rules.place(command, self._partitions)

@@ -8,10 +8,11 @@ from typing import Any, Final
 import msgspec
 
 from flowfabric.backends import reply
+from flowfabric.backends.creating import Created, Outcome
 from flowfabric.backends.valkey.calling import AGAIN
 from flowfabric.backends.valkey.keys import Partition
 from flowfabric.backends.valkey.wire import Command
-from flowfabric.contract.errors import Corrupt, FlowFabricError
+from flowfabric.contract.errors import Corrupt
 from flowfabric.contract.execution import ExecutionCreated, ExecutionDefinition, ExecutionDuplicate
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.states import PublicState
@@ -21,9 +22,6 @@ STAGED_MS: Final = 60_000
 CHUNK: Final = 64
 """Items of a batch that are sent in one go; other callers' calls are sent in between."""
 _STATES: Final = {state.value.encode(): state for state in PublicState}
-
-Created = ExecutionCreated | ExecutionDuplicate
-Outcome = ExecutionCreated | ExecutionDuplicate | FlowFabricError
 
 
 def stage(key: str, data: bytes) -> Command:
