@@ -53,6 +53,11 @@ class PostgresReceiver:
             await connection.executemany(self._sql["place"], places)
             await connection.executemany(self._sql["remember_key"], remembered)
 
+    async def stamps(self, runs: Sequence[ExecutionId]) -> dict[str, tuple[int, int, int | None]]:
+        """Return the stamps of the runs that are finished and settled, by uuid."""
+        rows = await self._calls.rows(self._sql["stamps"], [run[-36:] for run in runs])
+        return {row[0]: (row[1], row[2], row[3]) for row in rows}
+
     async def kept_keys(self) -> AsyncIterator[Sequence[KeptKey]]:
         """Yield every key."""
         after = "", ""
