@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
 from bench.drain import KIND, LANE, claim_command
 from bench.measure import percentile
 from bench.stores import place
+from flowfabric import Client
 from flowfabric.backends import connect
 from flowfabric.contract.backend import Backend
 from flowfabric.contract.execution import ExecutionComplete, ExecutionCreate
@@ -20,12 +21,15 @@ from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.lease import Lease
 from flowfabric.contract.payloads import Payload
 from flowfabric.engine.supervisor import Engine
+from flowfabric.worker import App, Context, Worker
 
 CHAIN: Final = 10
 PAUSE_S: Final = 0.01
 WAIT_MS: Final = 30_000
 LOOK_S: Final = 0.005
 GRACE_S: Final = 5.0
+REST_S: Final = 0.05
+TURNS: Final = 2
 
 
 def member(name: str, *after: str, need: int = 0) -> FlowMember:
@@ -163,3 +167,91 @@ async def large(store: str, width: int, layers: int, after: int) -> dict[str, An
         await submit(backend, members)
         meter.stop()
     return meter.figures(len(members), wall_s=meter.wall_s)
+
+
+# Through the SDK --------------------------------------------------------------------------------------------------
+
+SHAPES: Final = ("plain", "map", "calls", "chain", "join")
+"""Eleven plain tasks; a task with `ctx.map` of ten, or ten `ctx.call`; ten tasks in a chain, or nine and their sum."""
+
+
+class _Shapes:
+    """Tasks that do nothing, and the ways to submit ten of them."""
+
+    def __init__(self) -> None:
+        self.app = app = App("bench")
+        self.ended: asyncio.Queue[None] = asyncio.Queue()
+
+        @app.task
+        async def plain(number: int) -> int:
+            self.ended.put_nowait(None)
+            return number
+
+        @app.task
+        async def part(number: int) -> int:
+            return number
+
+        @app.task
+        async def total(numbers: list[int]) -> int:
+            self.ended.put_nowait(None)
+            return sum(numbers)
+
+        @app.task
+        async def maps(ctx: Context) -> None:
+            await ctx.map(part, range(CHAIN))
+            self.ended.put_nowait(None)
+
+        @app.task
+        async def calls(ctx: Context) -> None:
+            for number in range(CHAIN):
+                await ctx.call(part, number)
+            self.ended.put_nowait(None)
+
+        def chained(client: Client) -> Awaitable[Any]:
+            workflow = app.workflow("chain")
+            last = workflow.add(part, 0)
+            for _ in range(CHAIN - 2):
+                last = workflow.add(part, last.result)
+            return client.submit(workflow.add(plain, last.result))
+
+        def joined(client: Client) -> Awaitable[Any]:
+            workflow = app.workflow("join")
+            return client.submit(workflow.add(total, workflow.map(part, range(CHAIN - 1)).result))
+
+        self._submit: dict[str, Callable[[Client], Awaitable[Any]]] = {
+            "plain": lambda client: client.submit_many(plain, [{"number": 1}] * (CHAIN + 1)),
+            "map": lambda client: client.submit(maps),
+            "calls": lambda client: client.submit(calls),
+            "chain": chained,
+            "join": joined,
+        }
+
+    async def run(self, client: Client, shape: str, at_once: int) -> None:
+        """Submit so many of a shape, and wait until their last tasks have run."""
+        await asyncio.gather(*(self._submit[shape](client) for _ in range(at_once)))
+        for _ in range(at_once * (CHAIN + 1 if shape == "plain" else 1)):
+            await self.ended.get()
+
+
+async def price(store: str, count: int, at_once: int, shapes: Sequence[str] = SHAPES) -> dict[str, Any]:
+    """Measure the processor time of each shape in milliseconds: of client, worker and store together."""
+    tasks = _Shapes()
+    async with (
+        place(store) as where,
+        running(where.url) as backend,
+        Worker(backend, tasks.app, concurrency=16),
+    ):
+        client = Client(backend)
+        meters = {shape: where.meter() for shape in shapes}
+        for shape in shapes:
+            await tasks.run(client, shape, at_once)  # the first round prepares statements and connections
+        for _ in range(TURNS):
+            for shape, meter in meters.items():
+                await asyncio.sleep(REST_S)  # sleeps: the last completions are stored
+                meter.start()
+                for _ in range(count):
+                    await tasks.run(client, shape, at_once)
+                await asyncio.sleep(REST_S)  # sleeps: likewise
+                meter.stop()
+    runs = TURNS * count * at_once
+    return {f"{shape}_ms": (each.cpu_s + each.server_s) / runs * 1_000 for shape, each in meters.items()}

@@ -31,6 +31,7 @@ PAUSE_S: Final = 0.01
 CLAIMED_AT_ONCE: Final = 64
 SETTLE_S: Final = 5.0
 SLOTS: Final = 16
+AHEAD_S: Final = 0.3
 MONTH_MS: Final = 30 * 86_400_000
 
 
@@ -82,7 +83,7 @@ async def _signal_to(backend: Backend, execution_id: ExecutionId) -> SignalDecid
 
 
 async def naps(store: str, count: int, sleeps_s: float) -> dict[str, Any]:
-    """Have so many runs sleep until the same instant, and time how late each one goes on."""
+    """Have so many runs sleep until the same instant; measure how late each one goes on, and the cost of waking it."""
     app = App("bench")
     late: list[float] = []
     done = asyncio.Event()
@@ -92,7 +93,7 @@ async def naps(store: str, count: int, sleeps_s: float) -> dict[str, Any]:
 
         @app.task(name=KIND, lane=LANE)
         async def naps(ctx: Context) -> None:
-            await ctx.sleep("nap", max(ends_at - datetime.now(UTC), timedelta(0)))
+            await ctx.sleep("nap", ends_at)
             late.append((datetime.now(UTC) - ends_at).total_seconds())
             if len(late) == count:
                 done.set()
@@ -100,9 +101,14 @@ async def naps(store: str, count: int, sleeps_s: float) -> dict[str, Any]:
         one = ExecutionCreate(kind=KIND, lane=LANE, input=Payload(b"{}"))
         await backend.execution.create_many(ExecutionCreateMany(executions=(one,) * count))
         async with Worker(backend, app, concurrency=SLOTS):
+            await asyncio.sleep(
+                (ends_at - datetime.now(UTC)).total_seconds() - AHEAD_S
+            )  # sleeps: with the runs
+            meter = where.meter().start()
             await done.wait()
+            meter.stop()
         await backend.close()
-    return {"p50_ms": percentile(late, 0.5) * 1_000, "p99_ms": percentile(late, 0.99) * 1_000}
+    return meter.figures(count, p50_ms=percentile(late, 0.5) * 1_000, p99_ms=percentile(late, 0.99) * 1_000)
 
 
 # At rest ----------------------------------------------------------------------------------------------------------
