@@ -6,7 +6,7 @@ store gets one `Change` for each execution that any of them looked at.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -35,7 +35,17 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
     versions: Mapping[ExecutionId, Any]
     """What tells the store whether an execution is still as it was read."""
     formers: Mapping[AttemptId, AttemptRecord] = {}
-    """Superseded attempts that were asked for."""
+    """Superseded attempts that were requested."""
+
+    def updated(self, execution_ids: Collection[ExecutionId], later: Found) -> Found:
+        """Return these runs as a later load has found them, and the others as they were."""
+        kept = {each: loaded for each, loaded in self.loaded.items() if each not in execution_ids}
+        return Found(
+            now_ms=max(self.now_ms, later.now_ms),
+            loaded={**kept, **later.loaded},
+            versions={**self.versions, **later.versions},
+            formers={**self.formers, **later.formers},
+        )
 
 
 class Change(msgspec.Struct, kw_only=True):
@@ -66,8 +76,10 @@ class Committed(msgspec.Struct, frozen=True):
 class Draft:
     """Decisions about what was found, not written yet."""
 
-    def __init__(self, found: Found) -> None:
+    def __init__(self, found: Found, *, is_shared: bool = True) -> None:
+        """`is_shared`: the runs may have documents that a caller has not requested."""
         self._found = found
+        self._is_shared = is_shared
         self._now: dict[ExecutionId, Loaded] = dict(found.loaded)
         self.changes: dict[ExecutionId, Change] = {
             execution_id: Change(before=loaded, version=found.versions[execution_id])
@@ -89,10 +101,10 @@ class Draft:
             raise ExecutionNotFound(execution_id=asked.execution_id)
         if asked.attempt_id is not None and (former := self._found.formers.get(asked.attempt_id)):
             loaded = msgspec.structs.replace(loaded, former=former)
-        loaded = _as_wanted(loaded, asked.wants)
-        others = {
-            each: _as_wanted(self._now[each], asked.wants) for each in asked.beside if each in self._now
-        }
+        others = {each: self._now[each] for each in asked.beside if each in self._now}
+        if self._is_shared:
+            loaded = _as_wanted(loaded, asked.wants)
+            others = {each: _as_wanted(other, asked.wants) for each, other in others.items()}
         if others:
             loaded = msgspec.structs.replace(loaded, others=others)
         # When the server's clock jumps back, time stands still for these executions.
@@ -124,10 +136,12 @@ class Draft:
         if decision.result is not None or decision.clear_result:
             change.result = decision.result
         documents = self._now[execution_id].documents
-        if decision.put or decision.drop:
-            documents = left_of(documents, decision.drop) | dict(decision.put)
-            change.put = left_of(change.put, decision.drop) | dict(decision.put)
-            change.drop |= set(decision.drop)
+        if decision.drop:
+            documents, change.put = left_of(documents, decision.drop), left_of(change.put, decision.drop)
+            change.drop.update(decision.drop)
+        if decision.put:
+            documents = {**documents, **decision.put}
+            change.put.update(decision.put)
         self._now[execution_id] = Loaded(change.before.definition, decision.record, documents=documents)
 
 

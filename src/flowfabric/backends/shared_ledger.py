@@ -1,12 +1,11 @@
-"""Decisions about executions that are read first and written later, on servers that many processes share.
+"""Decisions about runs that are read first and written later, on servers that many processes share.
 
-Callers of one process that want the same execution share rounds: a call that comes while one is under way is decided in
-the next, together with all others, and one commit writes what they come to. Between processes a commit is refused when
-somebody else was faster, and it is read again. Who was too late again and again locks the execution, so that nobody is
-for ever.
+Callers of one process that want the same run share rounds: calls that come during a round are decided together in the
+next, and one commit writes the outcome. A commit is refused when another process was faster; then the run is read
+again. After several refusals the round locks the run, so no process starves.
 
-An operation that its caller repeats, such as keeping one step after the other, starts from what the last one left, and
-reads nothing before it is written.
+A repeated operation, such as storing one step after the other, starts from the state that the last one left, and reads
+nothing before it writes.
 """
 
 from __future__ import annotations
@@ -28,7 +27,6 @@ from flowfabric.backends.fairness import stand_in_line
 from flowfabric.backends.pending_changes import Change, Committed, Draft, Found
 from flowfabric.contract.documents import Wanted
 from flowfabric.contract.errors import OutcomeUnknown, Unavailable, own_copy
-from flowfabric.contract.execution import Loaded
 from flowfabric.contract.fairness import Placing
 from flowfabric.contract.ids import AttemptId, ExecutionId
 from flowfabric.rules.decision import Decision
@@ -61,7 +59,7 @@ class Records(Protocol):
     async def commit(self, changes: Sequence[Change], valid_until_ms: int) -> Committed:
         """Write all changes, or none when an execution is not as it was read or that instant has passed.
 
-        When none writes anything, wait until what was read is as safe as the store promises.
+        When none writes anything, wait until the state read is as safe as the store promises.
         """
         ...
 
@@ -70,14 +68,15 @@ class Records(Protocol):
         ...
 
     def locked(self, execution_ids: Sequence[ExecutionId]) -> AbstractAsyncContextManager[Records]:
-        """Keep others from committing to executions meanwhile; what is committed here lasts when it ends."""
+        """Keep others from committing to executions meanwhile; commits made here last once it ends."""
         ...
 
 
 class _Left(msgspec.Struct, frozen=True):
-    """One execution as a commit of this process has left it, if nobody has changed it since."""
+    """A run as this process has last read or written it; the next commit checks that."""
 
     found: Found
+    keeps: tuple[Wanted, ...]
     at_ms: int
 
 
@@ -93,13 +92,13 @@ class SharedLedger:
         self._records = records
         self._spawn = spawn
         self._clock = clock
-        """What tests move; else time passes by itself."""
+        """The clock of tests."""
         self._queues: Final[dict[ExecutionId, deque[_Caller]]] = {}
         self._left: Final[dict[ExecutionId, _Left | None]] = {}
         """None: others change this one, too, so that it has to be read."""
 
     async def settle(self, asked: Asked) -> Decision[Any]:
-        """Load, decide and write what was decided."""
+        """Load, decide and write."""
         caller = _Caller(asked, asyncio.get_running_loop().create_future())
         queue = self._queues.get(asked.execution_id)
         if queue is None:
@@ -111,11 +110,11 @@ class SharedLedger:
         return await caller.answer
 
     async def _serve(self, execution_id: ExecutionId, queue: deque[_Caller]) -> None:
-        """Decide one round after the other until nobody waits."""
+        """Decide one round after the other until no caller waits."""
         try:
             while queue:
                 together = [queue.popleft() for _ in range(min(len(queue), TOGETHER_MAX))]
-                # Whoever has gone away before anything was decided wants nothing any more.
+                # Callers that were cancelled before their round are dropped.
                 callers = [caller for caller in together if not caller.answer.done()]
                 if callers:
                     await self._answer(callers)
@@ -123,13 +122,13 @@ class SharedLedger:
             del self._queues[execution_id]
 
     def _leave(self, execution_id: ExecutionId, queue: deque[_Caller]) -> None:
-        """Tell callers that are left when nobody serves them any more: a store may be closed before that has begun."""
+        """Fail the remaining callers: a store may be closed before their round has begun."""
         if self._queues.get(execution_id) is queue:
             del self._queues[execution_id]
         _fail(queue, Unavailable(CLOSED))
 
     async def _answer(self, callers: Sequence[_Caller]) -> None:
-        """Decide a round, and tell each caller what came of it once that is written for good."""
+        """Decide a round, and answer each caller once the outcome is durable."""
         try:
             outcomes = await self._take(callers)
         except Exception as error:
@@ -167,19 +166,16 @@ class SharedLedger:
         return outcomes
 
     async def _go_on(self, callers: Sequence[_Caller]) -> list[Outcome] | None:
-        """Decide about what the last commit left, without reading it; None when that is not known or no longer so."""
+        """Decide about the remembered run without reading it; None when it is unknown or outdated."""
         execution_id = callers[0].asked.execution_id
         left = self._left.get(execution_id)
-        if left is None:
+        if left is None or not all(_does_follow(caller.asked, left) for caller in callers):
             return None
         del self._left[execution_id]
-        loaded = left.found.loaded[execution_id]
-        if not all(_does_follow(caller.asked, loaded) for caller in callers):
-            return None
         now_ms = left.found.now_ms + max(0, self._now_ms() - left.at_ms)
         draft = Draft(msgspec.structs.replace(left.found, now_ms=now_ms))
         outcomes = _decide(draft, callers)
-        # Who needs to see more has to be asked in any case. Only what is written is compared with the store.
+        # Only a write is compared with the store.
         if _ask_further(callers, outcomes) or draft.changes[execution_id].after is None:
             return None
         if await self._write(self._records, callers, draft):
@@ -188,30 +184,40 @@ class SharedLedger:
         return None
 
     async def _try(self, records: Records, callers: Sequence[_Caller]) -> list[Outcome] | None:
-        """Load, decide for everybody and commit; None when somebody else was faster.
+        """Load, decide for all callers and commit; None when another process was faster.
 
-        Who needs to see more has everybody decided again.
+        When a rule needs more, only that is loaded, and all callers are decided again.
         """
+        named = {caller.asked.attempt_id for caller in callers}
+        attempt_ids = {each for each in named if each is not None}
+        found = await records.load(_executions_of(callers), attempt_ids, _wants_of(callers))
         while True:
-            named = {caller.asked.attempt_id for caller in callers}
-            attempt_ids = {each for each in named if each is not None}
-            wants = {each for caller in callers for each in caller.asked.wants}
-            draft = Draft(await records.load(_executions_of(callers), attempt_ids, wants))
+            draft = Draft(found, is_shared=len(callers) > 1)
             outcomes = _decide(draft, callers)
-            if not _ask_further(callers, outcomes):
-                break
-        return outcomes if await self._write(records, callers, draft) else None
+            more = _ask_further(callers, outcomes)
+            if not more:
+                return outcomes if await self._write(records, callers, draft) else None
+            formers = attempt_ids if more[0] == callers[0].asked.execution_id else ()
+            found = found.updated(more, await records.load(more, formers, _wants_of(callers)))
 
     async def _write(self, records: Records, callers: Sequence[_Caller], draft: Draft) -> bool:
-        """Commit what was decided, and remember what it leaves to those who go on."""
+        """Commit the decisions, and remember the run for its next operation."""
         at_ms = self._now_ms()
         changes = tuple(draft.changes.values())
         await stand_in_line(records.ask_places, changes)
+        for execution_id, change in draft.changes.items():
+            if change.after is not None and self._left.get(execution_id) is not None:
+                del self._left[execution_id]
         committed = await records.commit(changes, draft.valid_until_ms)
-        execution_id = callers[0].asked.execution_id
-        keeps = callers[-1].asked.keeps
-        if committed.version is not None and keeps is not None and execution_id not in self._left:
-            self._remember(execution_id, _Left(draft.left(execution_id, committed.version, keeps), at_ms))
+        asked = callers[-1].asked
+        change = draft.changes.get(asked.execution_id)
+        if change is not None and asked.keeps is not None and {*asked.keeps} <= {*asked.wants}:
+            # A read begins a new series, such as the steps under a new lease: earlier conflicts count no more.
+            is_read = change.after is None
+            version = change.version if is_read else committed.version
+            if version is not None and (is_read or asked.execution_id not in self._left):
+                left = draft.left(asked.execution_id, version, asked.keeps)
+                self._remember(asked.execution_id, _Left(left, asked.keeps, at_ms))
         return committed.is_done
 
     def _remember(self, execution_id: ExecutionId, left: _Left | None) -> None:
@@ -230,17 +236,23 @@ def _fail(callers: Iterable[_Caller], error: Exception) -> None:
 
 
 def _executions_of(callers: Sequence[_Caller]) -> tuple[ExecutionId, ...]:
-    """Name what a round is about, and whatever else its rules look at."""
+    """Name the round's run, and the others that its rules look at."""
     beside = {each for caller in callers for each in caller.asked.beside}
     subject = callers[0].asked.execution_id
     return (subject, *sorted(beside - {subject}))
 
 
-def _does_follow(asked: Asked, loaded: Loaded) -> bool:
+def _wants_of(callers: Sequence[_Caller]) -> set[Wanted]:
+    return {each for caller in callers for each in caller.asked.wants}
+
+
+def _does_follow(asked: Asked, left: _Left) -> bool:
     """Whether all that a caller's rule looks at has been remembered."""
+    loaded = left.found.loaded[asked.execution_id]
     attempt = loaded.record.attempt
     return (
         asked.follows is not None
+        and {*(asked.keeps or ())} <= {*left.keeps}
         and asked.attempt_id == (attempt.attempt_id if attempt is not None else None)
         and asked.follows(loaded)
     )
@@ -256,11 +268,11 @@ def _decide(draft: Draft, callers: Sequence[_Caller]) -> list[Outcome]:
     return outcomes
 
 
-def _ask_further(callers: Sequence[_Caller], outcomes: Sequence[Outcome]) -> bool:
-    """Have those ask for more whose decisions need to see more; whether there are any."""
-    is_further = False
+def _ask_further(callers: Sequence[_Caller], outcomes: Sequence[Outcome]) -> list[ExecutionId]:
+    """Extend the requests of rules that need more; return the runs to load, the round's own one first."""
+    more: dict[ExecutionId, None] = {}
     for caller, outcome in zip(callers, outcomes, strict=True):
-        further = caller.asked.after(outcome) if isinstance(outcome, Decision) else None
-        if further is not None:
-            caller.asked, is_further = further, True
-    return is_further
+        if isinstance(outcome, Decision) and (further := caller.asked.after(outcome)) is not None:
+            caller.asked = further
+            more |= dict.fromkeys(outcome.more or (further.execution_id, *further.beside))
+    return sorted(more, key=lambda each: each != callers[0].asked.execution_id)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, runtime_checkable
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar
 
 import msgspec
 
@@ -72,15 +72,6 @@ def argument_names(task: object) -> Sequence[str]:
     return getattr(getattr(task, "signature", None), "names", ())
 
 
-@runtime_checkable
-class NamesArguments(Protocol):
-    """A task that knows the order of its arguments."""
-
-    def name_arguments(self, positional: Sequence[object], /) -> Mapping[str, Any]:
-        """Give arguments their names, or raise for more than the task takes."""
-        ...
-
-
 def name_arguments(task: Submittable[Any], positional: Sequence[object]) -> Mapping[str, Any]:
     """Give the arguments of a task their names.
 
@@ -88,9 +79,11 @@ def name_arguments(task: Submittable[Any], positional: Sequence[object]) -> Mapp
     """
     if not positional:
         return {}
-    if not isinstance(task, NamesArguments):
+    # A check against a runtime protocol would cost more than encoding the arguments.
+    name: Callable[[Sequence[object]], Mapping[str, Any]] | None = getattr(task, "name_arguments", None)
+    if name is None:
         raise Misuse(f"the order of {task.name}'s arguments is not known here: give them by name")
-    return task.name_arguments(positional)
+    return name(positional)
 
 
 class NamedTask:

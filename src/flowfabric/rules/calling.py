@@ -1,8 +1,9 @@
-"""Rules of calls: what a running execution has others do, and what it finds of that when it runs again."""
+"""Rules of calls: a running task starts other runs, and finds them again at its next start."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from flowfabric.contract.documents import DocumentKind
 from flowfabric.contract.errors import LeaseRevoked
@@ -19,8 +20,28 @@ from flowfabric.rules.settling import cancel, judge, reopen, settle
 from flowfabric.rules.view import Decided, Subject, View
 
 
+class NewCall(NamedTuple):
+    """A call whose run has yet to be created."""
+
+    caller: Loaded
+    child_id: ExecutionId
+    now_ms: int
+
+
+def look_up(view: View, command: FlowCall) -> FlowCalled | NewCall:
+    """Answer a call that was made before; else return the id under which to create its run."""
+    caller = view.the(command.execution_id)
+    refused = fencing.guard(caller.found, command.fence)
+    if refused is not None:
+        raise Decided(refused)
+    known = child_id_of(command, caller.loaded)
+    if caller.relations.children and caller.record.lease_epoch > 1 and not command.undoes:
+        known = recall(view, command, known)
+    return known if isinstance(known, FlowCalled) else NewCall(caller.loaded, known, view.now_ms)
+
+
 def calling(view: View, command: FlowCall) -> tuple[Subject, str]:
-    """Return who calls, and the waitpoint that hears of the end."""
+    """Return the caller, and the waitpoint that is signalled at the end of the call."""
     caller = view.the(command.execution_id)
     refused = fencing.guard(caller.loaded, command.fence)
     if refused is not None:
@@ -33,7 +54,7 @@ def calling(view: View, command: FlowCall) -> tuple[Subject, str]:
 
 
 def call(view: View, command: FlowCall, child_id: ExecutionId, parts: Sequence[Part]) -> FlowCalled:
-    """Let what a running execution calls begin, once all of it is written but these parts."""
+    """Start the called run, once all of it is written but these parts."""
     caller, waitpoint = calling(view, command)
     write(view, parts, None)
     child = view.the(child_id)
@@ -48,10 +69,10 @@ def call(view: View, command: FlowCall, child_id: ExecutionId, parts: Sequence[P
 
 
 def child_id_of(command: FlowCall, caller: Loaded) -> ExecutionId:
-    """Return the id of what is called, given the caller with its relations.
+    """Return the id of the called run, from the caller with its relations.
 
-    It follows from the name and from since when the caller has its calls: a later attempt finds what the one before it
-    has called, and so does a replay that goes on where a run has failed.
+    It follows from the name and from since when the caller has its calls: a later attempt finds the calls of the one
+    before it, and so does a replay that goes on where a run has failed.
     """
     since_ms = decode(caller.documents.get(RELATIONS_KEY)).calls_since_ms or caller.record.run_started_at_ms
     undone = f" {command.undone_at_ms}" if command.undone_at_ms else ""
@@ -59,9 +80,9 @@ def child_id_of(command: FlowCall, caller: Loaded) -> ExecutionId:
 
 
 def recall(view: View, command: FlowCall, child_id: ExecutionId) -> FlowCalled | ExecutionId:
-    """Answer for what the caller has called before; else return the id under which to create it.
+    """Answer a call that was made before; else return the id under which to create it.
 
-    When retention has removed what an earlier run had called, all of that is called anew.
+    When retention has removed the calls of an earlier run, all of them are made anew.
     """
     caller, waitpoint = calling(view, command)
     while (child := view.get(child_id)) is not None and child.relations.parent is not None:
@@ -80,7 +101,7 @@ def recall(view: View, command: FlowCall, child_id: ExecutionId) -> FlowCalled |
 
 
 def abandon(view: View, caller_id: ExecutionId, part: Part) -> None:
-    """Cancel what was created for a caller that has ended before it could begin."""
+    """Cancel a new run whose caller has ended before it could begin."""
     caller, child = view.get(caller_id), view.get(part.execution_id)
     if child is None or child.relations.parent is not None or child.is_ended:
         return
@@ -91,7 +112,7 @@ def abandon(view: View, caller_id: ExecutionId, part: Part) -> None:
 
 
 def _called_before(view: View, command: FlowCall, waitpoint: str, child: Subject) -> FlowCalled:
-    """A later attempt runs again what has not succeeded; the same one only looks."""
+    """A later attempt reruns a call that has not succeeded; the same one only looks."""
     if child.relations.wakes != waitpoint:
         if child.is_ended and not child.has_succeeded:
             reopen(view, child, is_deep=is_flow(child))

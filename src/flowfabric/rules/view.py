@@ -1,12 +1,12 @@
-"""What a decision about several executions sees and changes.
+"""The runs of a decision about several: how they are loaded, read and changed.
 
-Which executions it needs follows from what it finds. It asks for one by looking at it: when that has not been loaded,
-the decision is made again once it has. So a rule must come to the same point again with the same executions.
+A rule finds out as it goes which runs it needs. Looking at one that is not loaded interrupts the rule; the store loads
+it, and the rule starts again. So a rule must reach the same point again with the same runs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -40,7 +40,7 @@ from flowfabric.rules.decision import Decision
 Answer = TypeVar("Answer")
 
 AT_ONCE_MAX: Final = 64
-"""Executions in one decision: a store holds up everybody else while it writes them."""
+"""Runs in one decision: a store holds up other writers while it writes them."""
 ALWAYS: Final[tuple[Wanted, ...]] = (
     RELATIONS_KEY,
     (DocumentKind.SUSPENSION, ""),
@@ -59,7 +59,7 @@ class Unseen(Exception):
 
 
 class Decided(Exception):
-    """What a rule about single executions has decided for the first one is all there is to do."""
+    """A rule about the first run alone has decided, and nothing else is to be done."""
 
     def __init__(self, decision: Decision[Any]) -> None:
         super().__init__()
@@ -136,7 +136,7 @@ class Subject:
 
     @property
     def is_leased(self) -> bool:
-        """Whether somebody works on it."""
+        """Whether a worker holds it."""
         return self.record.state.ownership_state is OwnershipState.LEASED
 
     @property
@@ -149,7 +149,7 @@ class Subject:
         self.record = replace(self.record, **changes)
 
     def relate(self, **changes: Any) -> None:
-        """Change what it has to do with others."""
+        """Change its relations."""
         self.relations = replace(self.relations, **changes)
 
     def store(self, key: DocumentKey, data: bytes) -> None:
@@ -165,7 +165,7 @@ class Subject:
         self.drop.append(wanted)
 
     def take(self, decision: Decision[Any]) -> None:
-        """Do to it what a rule about single executions has decided."""
+        """Apply the decision of a rule about single runs."""
         assert decision.superseded is None and not decision.others
         if decision.record is None:
             return
@@ -211,7 +211,7 @@ class View:
         return subject
 
     def parent(self, subject: Subject) -> Subject | None:
-        """Look at what an execution is part of."""
+        """Look at a run's parent."""
         parent = subject.relations.parent
         return self.get(parent) if parent is not None else None
 
@@ -219,29 +219,28 @@ class View:
         """Say whether all of these have been loaded."""
         return all(each in self._asked.executions or each in self._found for each in executions)
 
-    def look(self, executions: Iterable[ExecutionId]) -> None:
-        """Have executions loaded together that are looked at next."""
+    def look(self, executions: Iterable[ExecutionId], wants: Collection[Wanted] = ()) -> None:
+        """Have runs loaded together that are needed next, with these documents."""
+        asked, found = self._asked, self._found
         missing = [
-            each for each in executions if each not in self._asked.executions and each not in self._found
+            each
+            for each in executions
+            if (each not in found and each not in asked.executions) or (wants and asked.lacks(each, wants))
         ]
         if missing:
-            raise Unseen(executions=missing)
+            raise Unseen(missing, wants)
 
     def document(self, subject: Subject, key: DocumentKey) -> bytes | None:
         """Read a document beside an execution."""
-        if key not in subject.documents:
-            self.need(key)
+        if key not in subject.documents and self._asked.lacks(subject.id, (key,)):
+            # If a second run needs the same document, the others probably do, too.
+            raise Unseen(() if key in self._asked.wants else (subject.id,), (key,))
         return subject.documents.get(key)
 
     def need(self, *wants: Wanted) -> None:
         """Have documents loaded beside each execution."""
-        missing = [
-            each
-            for each in wants
-            if each not in self._asked.wants and (each[0], None) not in self._asked.wants
-        ]
-        if missing:
-            raise Unseen(wants=missing)
+        if any(self._asked.lacks(each, wants) for each in self._found):
+            raise Unseen(wants=wants)
 
     @property
     def subjects(self) -> list[Subject]:
@@ -259,7 +258,7 @@ class View:
         return found
 
     def upstreams(self, subject: Subject, start: int, stop: int) -> list[Upstream]:
-        """Read part of the list of what an execution depends on."""
+        """Read part of the list of a run's dependencies."""
         found: list[Upstream] = []
         for piece, first, last in _pieces(start, stop):
             data = self.document(subject, (DocumentKind.UPSTREAM, str(piece)))
@@ -289,14 +288,32 @@ def _pieces(start: int, stop: int) -> list[tuple[int, int, int]]:
 
 
 class Asked(msgspec.Struct):
-    """What a decision has asked to see so far."""
+    """The runs and documents that a decision has requested so far."""
 
     executions: set[ExecutionId]
     wants: set[Wanted]
+    earlier: dict[ExecutionId, frozenset[Wanted]] = {}
+    """For runs that were loaded before `wants` grew, the documents that they have."""
+
+    def lacks(self, execution_id: ExecutionId, wants: Iterable[Wanted]) -> bool:
+        """Say whether a run was loaded without any of these documents."""
+        has = self.earlier.get(execution_id, self.wants)
+        return any(each not in has and (each[0], None) not in has for each in wants)
+
+    def add(self, unseen: Unseen, first: ExecutionId) -> None:
+        """Note the next load: of the runs that are named, or else of all."""
+        if not unseen.executions:
+            self.earlier.clear()
+        elif not self.wants.issuperset(unseen.wants):
+            self.earlier = dict.fromkeys((first, *self.executions), frozenset(self.wants)) | self.earlier
+        for each in unseen.executions:
+            self.earlier.pop(each, None)
+        self.executions.update(unseen.executions)
+        self.wants.update(unseen.wants)
 
 
 WakesAt = Callable[[View, Subject], int | None]
-"""Says when something is to be settled about an execution."""
+"""Returns when a changed run has to be settled next."""
 
 
 def together(
@@ -306,7 +323,7 @@ def together(
     wants: Iterable[Wanted] = ALWAYS,
     most: int = AT_ONCE_MAX,
 ) -> Callable[[Loaded, int], Decision[Any]]:
-    """Make a rule about several executions one that a store can carry out; those named are looked at anyway.
+    """Make a rule about several executions one that a store can carry out; `executions` are loaded first.
 
     The rule returns its answer or raises its refusal, which writes nothing.
     """
@@ -316,35 +333,33 @@ def together(
         view = View(loaded, now_ms, asked, most)
         try:
             reply = rule(view)
-            # Whether something is left to do is a question that may need to see more.
-            changed = {subject.id: _written(view, subject, wakes_at) for subject in view.subjects}
+            # Finding the next instant to settle may need more documents, too.
+            changed = {each.id: _written(view, each, wakes_at) for each in view.subjects if each.is_changed}
         except Unseen as unseen:
-            asked.executions.update(unseen.executions)
-            asked.wants.update(unseen.wants)
+            asked.add(unseen, view.first)
             return Decision(more=unseen.executions, more_wants=unseen.wants)
         except Decided as decided:
             return decided.decision
         except Refused as refusal:
             return Decision(refusal=refusal)
-        others = {each: decision for each, decision in changed.items() if decision is not None}
-        own = others.pop(view.first, None) or Decision()
-        return replace(own, reply=reply, others=others)
+        own = changed.pop(view.first, None) or Decision()
+        return replace(own, reply=reply, others=changed)
 
     return decide
 
 
-def _written(view: View, subject: Subject, wakes_at: WakesAt) -> Decision[Any] | None:
-    """Return what becomes of one execution."""
-    at_ms = wakes_at(view, subject)
-    if at_ms != subject.record.settle_at_ms:
-        subject.set(settle_at_ms=at_ms)
-    if not subject.is_changed:
-        return None
-    if subject.relations is not subject.were:
+def _written(view: View, subject: Subject, wakes_at: WakesAt) -> Decision[Any]:
+    """Return the writes for one run that has changed."""
+    is_related = subject.relations is not subject.were
+    if is_related:
         subject.store(RELATIONS_KEY, encode(subject.relations))
-        subject.set(is_related=True)
     return Decision(
-        record=replace(subject.record, last_mutation_at_ms=view.now_ms),
+        record=replace(
+            subject.record,
+            settle_at_ms=wakes_at(view, subject),
+            is_related=is_related or subject.record.is_related,
+            last_mutation_at_ms=view.now_ms,
+        ),
         events=tuple(subject.events),
         result=subject.result,
         clear_result=subject.clears_result,

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-import msgspec
+from msgspec.structs import replace
 
 from flowfabric.backends.deciding import Asked
 from flowfabric.backends.sqlite import rows
 from flowfabric.backends.sqlite.apply import apply
 from flowfabric.backends.sqlite.rows import Row
 from flowfabric.backends.sqlite.writer import Transaction, Writer
+from flowfabric.contract.documents import Wanted
+from flowfabric.contract.errors import ExecutionNotFound
+from flowfabric.contract.ids import ExecutionId
 from flowfabric.rules.decision import Decision, Loaded
 
 
@@ -21,42 +25,49 @@ class SqliteLedger:
         self._writer = writer
 
     async def settle(self, asked: Asked) -> Decision[Any]:
-        """Load, decide and write what was decided."""
+        """Load, decide and write."""
 
-        # What it needs to see was said once, and holds when the transaction is undone and begins again.
+        # A rule names its needs once: they hold when the transaction is undone and begins again.
         question = asked
 
         def run(transaction: Transaction) -> Decision[Any]:
             nonlocal question
+            found = _load(transaction, (question.execution_id, *question.beside), question.wants)
+            if question.execution_id not in found:
+                raise ExecutionNotFound(execution_id=question.execution_id)
             while True:
-                decision = look(transaction, question)
+                decision = question.decide(_shown(transaction, question, found), transaction.now_ms)
                 further = question.after(decision)
                 if further is None:
-                    return decision
+                    break
                 question = further
-
-        def look(transaction: Transaction, asked: Asked) -> Decision[Any]:
-            row = rows.load(transaction, asked.execution_id)
-            loaded = _with_documents(transaction, row, asked)
-            latest = loaded.record.attempt
-            if asked.attempt_id is not None and (latest is None or latest.attempt_id != asked.attempt_id):
-                former = rows.load_former(transaction, row.seq, asked.attempt_id)
-                loaded = msgspec.structs.replace(loaded, former=former)
-            beside = {each: found for each in asked.beside if (found := rows.find(transaction, each))}
-            if beside:
-                others = {each: _with_documents(transaction, found, asked) for each, found in beside.items()}
-                loaded = msgspec.structs.replace(loaded, others=others)
-            decision = asked.decide(loaded, transaction.now_ms)
-            apply(transaction, row, decision)
-            for execution_id, other in decision.others.items():
-                apply(transaction, beside[execution_id], other)
+                found |= _load(transaction, decision.more or tuple(found), question.wants)
+            for execution_id, each in {question.execution_id: decision, **decision.others}.items():
+                apply(transaction, found[execution_id], each)
             return decision
 
         return await self._writer.write(run)
 
 
-def _with_documents(transaction: Transaction, row: Row, asked: Asked) -> Loaded:
-    if not asked.wants:
-        return row.loaded
-    documents = rows.load_documents(transaction, row.seq, asked.wants)
-    return msgspec.structs.replace(row.loaded, documents=documents)
+def _load(
+    transaction: Transaction, execution_ids: Sequence[ExecutionId], wants: Sequence[Wanted]
+) -> dict[ExecutionId, Row]:
+    """Load the runs that exist, with their documents."""
+    found = {each: row for each in execution_ids if (row := rows.find(transaction, each))}
+    if not wants:
+        return found
+    documents = rows.load_documents(transaction, [row.seq for row in found.values()], wants)
+    return {
+        each: replace(row, loaded=replace(row.loaded, documents=documents[row.seq]))
+        for each, row in found.items()
+    }
+
+
+def _shown(transaction: Transaction, asked: Asked, found: Mapping[ExecutionId, Row]) -> Loaded:
+    """Return the rule's run with the others, and with the superseded attempt that its fence names."""
+    row = found[asked.execution_id]
+    loaded, latest = row.loaded, row.loaded.record.attempt
+    if asked.attempt_id is not None and (latest is None or latest.attempt_id != asked.attempt_id):
+        loaded = replace(loaded, former=rows.load_former(transaction, row.seq, asked.attempt_id))
+    others = {each: found[each].loaded for each in asked.beside if each in found}
+    return replace(loaded, others=others) if others else loaded

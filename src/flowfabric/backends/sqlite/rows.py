@@ -1,19 +1,19 @@
 """Rows and records: how contract records are stored, and loading one execution.
 
-Records are JSON of their structs. Whoever reads gets a `Snapshot`: one consistent state of the store, with its time.
+Records are JSON of their structs. A reader gets a `Snapshot`: one consistent state of the store, with its time.
 """
 
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import msgspec
 
 from flowfabric.backends import assets
 from flowfabric.contract.attempt import AttemptRecord
-from flowfabric.contract.documents import DocumentKey, Wanted
+from flowfabric.contract.documents import DocumentKey, DocumentKind, Wanted
 from flowfabric.contract.errors import Corrupt, ExecutionNotFound
 from flowfabric.contract.execution import ExecutionDefinition, ExecutionRecord
 from flowfabric.contract.ids import AttemptId, ExecutionId
@@ -26,6 +26,7 @@ from flowfabric.contract.worker import WorkerRecord
 from flowfabric.rules.decision import Loaded
 
 _SQL: Final = assets.named("flowfabric.backends.sqlite", "sql/rows.sql")
+_KINDS: Final = {kind.value: kind for kind in DocumentKind}
 
 encode: Final = msgspec.json.Encoder().encode
 decode_definition: Final = msgspec.json.Decoder(ExecutionDefinition).decode
@@ -144,21 +145,23 @@ def load_attempts(snapshot: Snapshot, row: Row, start: int, count: int) -> list[
     return found
 
 
-def load_documents(snapshot: Snapshot, seq: int, wants: Iterable[Wanted]) -> dict[DocumentKey, bytes]:
-    """Load documents beside an execution, as far as they exist."""
-    found: dict[DocumentKey, bytes] = {}
-    for kind, key in wants:
-        if key is None:
-            stored = snapshot.execute(_SQL["load_documents"], (seq, kind.value))
-        else:
-            stored = snapshot.execute(_SQL["load_document"], (seq, kind.value, key))
-        found.update(((kind, name), data) for name, data in stored)
+def load_documents(
+    snapshot: Snapshot, seqs: Sequence[int], wants: Sequence[Wanted]
+) -> dict[int, dict[DocumentKey, bytes]]:
+    """Load the documents that exist beside each of some runs, with one statement."""
+    found: dict[int, dict[DocumentKey, bytes]] = {seq: {} for seq in seqs}
+    named = [each for each in wants if each[1] is not None]
+    kinds = [kind for kind, key in wants if key is None]
+    lists = [encode(each).decode() for each in (seqs, named, kinds)]
+    for seq, kind, key, data in snapshot.execute(_SQL["load_documents"], lists).fetchall():
+        found[seq][_KINDS[kind], key] = data
     return found
 
 
 def load_document(snapshot: Snapshot, seq: int, key: DocumentKey | None) -> bytes | None:
     """Load one document; None when there is none, or none was named."""
-    return load_documents(snapshot, seq, (key,)).get(key) if key is not None else None
+    found = snapshot.first(_SQL["load_document"], (seq, key[0].value, key[1])) if key is not None else None
+    return None if found is None else found[0]
 
 
 def load_stream(snapshot: Snapshot, seq: int, attempt_index: int) -> StreamRecord | None:

@@ -1,11 +1,11 @@
 """Documents beside an execution: a hash for each kind, whose fields are their keys.
 
-What reads them is here; functions write them (`lua/_documents.lua`), and field `o` of the execution names the kinds.
+They are read here; functions write them (`lua/_documents.lua`), and field `o` of the execution names the kinds.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
 from flowfabric.backends.pending_changes import Change
@@ -27,9 +27,10 @@ class Documents:
     def __init__(self, wants: Collection[Wanted]) -> None:
         self._wanted: dict[DocumentKind, list[str]] = {}
         """The keys wanted of each kind; none: all."""
-        for kind in {kind for kind, _ in wants}:
-            names = sorted({name for each, name in wants if each is kind and name is not None})
-            self._wanted[kind] = [] if (kind, None) in wants else names
+        for kind, name in wants:
+            names = self._wanted.setdefault(kind, [])
+            if name is not None and (kind, None) not in wants:
+                names.append(name)
 
     def commands(self, partition: Partition, execution_id: ExecutionId) -> list[Command]:
         """Return how to read them."""
@@ -42,20 +43,21 @@ class Documents:
         ]
 
     def take(self, replies: Sequence[Any]) -> dict[DocumentKey, bytes]:
-        """Return what the commands have found."""
+        """Return the documents in the commands' replies."""
         found: dict[DocumentKey, bytes] = {}
         for (kind, names), reply in zip(self._wanted.items(), replies, strict=True):
-            stored: Mapping[str, bytes | None] = (
-                dict(zip(names, reply, strict=True))
-                if names
-                else {name.decode(): data for name, data in reply.items()}
-            )
-            found.update(((kind, name), data) for name, data in stored.items() if data is not None)
+            if not names:
+                for name, data in reply.items():
+                    found[kind, name.decode()] = data
+                continue
+            for name, data in zip(names, reply, strict=True):
+                if data is not None:
+                    found[kind, name] = data
         return found
 
 
 def changes_of(change: Change) -> Iterator[tuple[DocumentKind, str, str, bytes]]:
-    """Yield what a change does to documents, in order, as `execution.commit` takes it."""
+    """Yield the changes of documents, in order, as `execution.commit` takes it."""
     for kind, name in change.drop:
         yield (kind, "clear", "", b"") if name is None else (kind, "drop", name, b"")
     for (kind, name), data in change.put.items():

@@ -49,7 +49,7 @@ class ValkeyRecords:
         self._calls = calls
         self._partitions = partitions
         self._holder = holder
-        """Who has locked what is written here."""
+        """The holder of the lock on the runs that are written here."""
 
     async def load(
         self,
@@ -97,18 +97,20 @@ class ValkeyRecords:
         execution_ids: Sequence[ExecutionId],
         wants: Collection[Wanted],
     ) -> tuple[int, list[Any], list[dict[DocumentKey, bytes]]]:
-        """Run the commands that read executions, and read documents beside each that fit what they found.
+        """Run the commands that read runs, and read the documents that belong to that state.
 
-        A commit would notice that an execution has changed meanwhile; a refusal, which writes nothing, would not.
+        Only commits change documents, so `u` must be the same before and after. A commit would notice a torn read; a
+        refusal, which writes nothing, would not.
         """
         asked = Documents(wants)
         groups = [asked.commands(partition, each) for each in execution_ids]
+        before = [("HGET", command[1], "u") for command in commands]
         beside = [command for group in groups for command in group]
         count, size = len(commands), len(groups[0])
         for _ in range(_TRIES):
-            now_ms, found = await self._calls.read_now(partition, [*commands, *beside, *commands])
-            stored, again = found[:count], found[-count:]
-            if stored == again:
+            now_ms, found = await self._calls.read_now(partition, [*before, *beside, *commands])
+            stored = found[-count:]
+            if found[:count] == [fields[-1] for fields in stored]:
                 rest = found[count:-count]
                 return now_ms, stored, [asked.take(rest[at : at + size]) for at in range(0, len(rest), size)]
         raise Unavailable("others change this run all the time: try again")
