@@ -48,6 +48,7 @@ SCENARIOS: Final = {
     "change": "bench.changing:change",
     "lone_chain": "bench.flows:lone_chain",
     "chains": "bench.flows:chains",
+    "price": "bench.flows:price",
     "fan": "bench.flows:fan",
     "losers": "bench.flows:losers",
     "large_flow": "bench.flows:large",
