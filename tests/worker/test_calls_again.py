@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Awaitable
 
 import pytest
 
@@ -12,7 +13,7 @@ from flowfabric.client.facade import Client
 from flowfabric.contract.attempt import AttemptReadLog
 from flowfabric.contract.states import PublicState
 from flowfabric.worker import Worker
-from tests.worker.rig import Rig
+from tests.worker.rig import Rig, until
 
 app = App("again")
 ran: Counter[str] = Counter()
@@ -86,6 +87,35 @@ async def test_gathered_calls_start_the_handler_once(rig: Rig) -> None:
         ended = await rig.run(at_once)
     assert ended.result.data == b"12"
     assert ran["starts"] == 2
+
+
+@app.task
+async def held_up(ctx: Context) -> None:
+    await ctx.wait_for_signal("go")
+
+
+@app.task
+async def in_branches(ctx: Context, how: str) -> None:
+    """Act on a quick call while two others wait for the test."""
+
+    async def act_on(call: Awaitable[object]) -> None:
+        await call
+        await ctx.step("act", ran.update, ["acts"])
+
+    quick = asyncio.create_task(ctx.call(convert, "quick"))
+    slow = [asyncio.create_task(ctx.call(held_up)) for _ in range(2)]
+    if how == "wait":
+        await act_on(asyncio.wait([quick, *slow], return_when=asyncio.FIRST_COMPLETED))
+    else:
+        await asyncio.gather(act_on(quick if how == "branch" else asyncio.gather(quick)), *slow)
+
+
+@pytest.mark.parametrize("how", ["wait", "branch", "gather in a branch"])
+async def test_a_call_that_a_branch_acts_on_starts_the_handler(rig: Rig, how: str) -> None:
+    """Only calls directly under the handler's own `gather` wait for each other."""
+    async with Worker(rig.stores, app):
+        await rig.submit(in_branches, how=how)
+        await until(lambda: ran["acts"] == 1)
 
 
 @app.task

@@ -20,7 +20,7 @@ from flowfabric.contract import limits
 from flowfabric.contract.errors import FlowFabricError, Misuse
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.relations import called_by, end_key
-from flowfabric.contract.step import NOTE, StepDone
+from flowfabric.contract.step import NOTE, StepDone, StepInfo
 from flowfabric.worker.journal import Kept, tried_name
 from flowfabric.worker.step_records import name_came
 from flowfabric.worker.task_output import TaskLog
@@ -127,12 +127,18 @@ def left_of(steps: Steps, *, are_waits: bool = False) -> list[str]:
     found: dict[str, str] = {}
     for name in steps.passed_by:
         step, base = kept.steps.get(name), tried_name(name)
-        is_ours = name.endswith((_QUESTION, _FORMER)) or called_by(name) is not None or ": tell " in name
-        if step is None or step.is_note or is_ours or base in steps.names or name in steps.decided:
+        if step is None or not _is_handlers(step) or base in steps.names or name in steps.decided:
             continue
         if (name in kept.waitpoints) is are_waits:
             found[base] = name  # of several tries the last one
     return sorted(found.values(), key=lambda name: kept.steps[name].number)
+
+
+def _is_handlers(step: StepInfo) -> bool:
+    """Say whether the handler has named an entry, and not the engine."""
+    name = step.name
+    is_ours = name.endswith((_QUESTION, _FORMER)) or called_by(name) is not None or ": tell " in name
+    return not (step.is_note or is_ours)
 
 
 async def asks_later(steps: Steps) -> bool:
@@ -165,10 +171,18 @@ def renaming(name: str, former: str) -> StepDone:
 
 
 def warn(run: Attempt) -> None:
-    """Tell in the run's log which new step may be one that it has done under another name."""
+    """Warn in the run's log if this start of the handler has departed from the journal."""
     steps: Steps | None = run.steps
-    if steps is None or not steps.passed_by or run.is_past:
+    kept = steps.journal.kept if steps is not None else None
+    if steps is None or kept is None or run.is_past:
         return
+    for name, other in steps.reordered.items():
+        if name not in kept.steps or _is_handlers(kept.steps[name]):
+            TaskLog(run, run.bound_log(), {}).warning(
+                f"{name!r} came before {other!r} at an earlier start, and after it now: the code has changed, or took "
+                "much longer outside of its steps. A choice by their order may differ: ctx.first stores a choice"
+            )
+            break
     for are_waits, begun in ((False, steps.new), (True, steps.new_waits)):
         new = [name for name in begun if name not in steps.decided]
         left = left_of(steps, are_waits=are_waits)

@@ -1,7 +1,7 @@
-"""Which frames an attempt has written outside of steps, so that they do not come again after each wait.
+"""The frames that an attempt has written outside of steps, so that they do not come again after each wait.
 
 The handler writes them again, as it starts from its top. They are left out for as long as they are the same: from the
-first one that differs, all are written. What steps write is not counted, as steps do not run again.
+first one that differs, all are written. Frames of steps are not counted, as steps do not run again.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from flowfabric.worker.steps import is_in_step, step_here, steps_of
 
 DIGEST_BYTES: Final = 8
 MOST: Final = limits.STEP_BYTES_MAX // (3 * DIGEST_BYTES)
-"""Frames of which is kept that they were written."""
+"""Most frames whose digests are stored."""
 
 
 class _Entry(msgspec.Struct, frozen=True, array_like=True):
-    """What one run of the handler has written that differs from what the ones before it had."""
+    """The frames of one start of the handler, from the first that differs from earlier starts."""
 
     start: int
     digests: list[str]
@@ -34,7 +34,7 @@ class _Entry(msgspec.Struct, frozen=True, array_like=True):
 _ENTRY: Final = msgspec.json.Decoder(_Entry)
 
 
-class Written:
+class WrittenFrames:
     """The frames of one attempt, as one run of its handler writes them."""
 
     def __init__(self, run: Attempt) -> None:
@@ -50,8 +50,8 @@ class Written:
         if is_in_step():
             return False
         known = await self._read()
-        told = repr((payload.content_type, more)).encode("utf-8", "surrogatepass")
-        digest = hashlib.blake2b(payload.data, key=hashlib.sha256(told).digest(), digest_size=DIGEST_BYTES)
+        kind = repr((payload.content_type, more)).encode("utf-8", "surrogatepass")
+        digest = hashlib.blake2b(payload.data, key=hashlib.sha256(kind).digest(), digest_size=DIGEST_BYTES)
         found = known[self._at : self._at + 1] == [digest.hexdigest()]
         if not found:
             self._differs_at = self._at if self._differs_at is None else self._differs_at
@@ -71,15 +71,15 @@ class Written:
         return self._known
 
     def correlation_id(self) -> str | None:
-        """Return what names the step that writes here: readers know by it which frames do not come again."""
+        """Return the id of the step that writes here: readers know by it which frames do not come again."""
         name = step_here()
         return correlation_of_step(name) if name else None
 
     async def keep(self) -> None:
-        """Keep what is new, as the handler waits."""
+        """Store the digests of new frames, as the handler waits."""
         if self._known is None or self._differs_at is None or len(self._known) > MOST:
             return
         entry = _Entry(self._differs_at, self._known[self._differs_at :])
         payload = Payload(msgspec.json.encode(entry), NOTE)
         name = f"{WRITTEN}{self._run.lease.attempt_index}.{self._entries + 1}"
-        await steps_of(self._run).journal.storing.keep(StepDone(name=name, payload=payload))
+        await steps_of(self._run).sequencer.store(StepDone(name=name, payload=payload))

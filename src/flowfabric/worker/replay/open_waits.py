@@ -1,14 +1,13 @@
-"""The waits that a handler has open. When nothing else of it is under way, its run ends with a suspension.
+"""A handler's open waits. When nothing else of the handler runs, it is suspended.
 
-It starts again for each of them, as it may do something with the first. Of calls that it passes to `asyncio.gather` it
-gets nothing before all have succeeded, or one has not: to start it again for each would cost the square of their
-number.
+It starts again when any wait ends, as it may act on the first. Calls under `asyncio.gather` are the exception: they
+wake it when all have succeeded or one has not, because a start for each would cost the square of their number.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from types import CodeType
 from typing import Any, Final
@@ -28,7 +27,7 @@ TURNS_BEFORE_WAITING: Final = 20
 
 
 CALLS: Final[set[CodeType]] = set()
-"""The coroutines that do nothing but call: who gathers them does nothing in between."""
+"""The coroutines that only call another task."""
 _NO_SUCCESS: Final = (
     TerminalOutcome.FAILED,
     TerminalOutcome.CANCELLED,
@@ -36,12 +35,9 @@ _NO_SUCCESS: Final = (
     TerminalOutcome.SKIPPED,
 )
 
-Wait = tuple[Condition, "asyncio.Task[Any] | None"]
-"""What it waits for, and the task that does."""
-
 
 class OpenWait(msgspec.Struct):
-    """One of them."""
+    """A wait without an answer."""
 
     name: str
     condition: Condition
@@ -49,14 +45,14 @@ class OpenWait(msgspec.Struct):
     expires_at_ms: int | None
 
 
-class _Told(msgspec.Struct):
+class _Waiter(msgspec.Struct):
     wait: OpenWait
     how: asyncio.Future[PauseRequested]
     task: asyncio.Task[Any] | None
 
 
 class OpenWaits:
-    """Those of one run of a handler. Belongs to the worker's event loop."""
+    """The open waits of one start of a handler. Belongs to the worker's event loop."""
 
     def __init__(
         self, run: Attempt, is_idle: Callable[[], bool], go_on: Callable[[], Awaitable[None]]
@@ -65,14 +61,14 @@ class OpenWaits:
         self._is_idle: Callable[[], bool] = is_idle
         """Whether no step is under way."""
         self._go_on: Callable[[], Awaitable[None]] = go_on
-        """Keeps what the handler got until now."""
-        self._open: dict[str, _Told] = {}
+        """Stores the decisions that the handler has made."""
+        self._open: dict[str, _Waiter] = {}
         self._considering: asyncio.Task[None] | None = None
 
     async def until_suspended(self, wait: OpenWait) -> PauseRequested:
         """Return how the run of the handler ends, once it does nothing but wait."""
         how: asyncio.Future[PauseRequested] = asyncio.get_running_loop().create_future()
-        self._open[wait.name] = _Told(wait, how, asyncio.current_task())
+        self._open[wait.name] = _Waiter(wait, how, asyncio.current_task())
         self.consider()
         try:
             return await how
@@ -86,25 +82,21 @@ class OpenWaits:
 
     def close(self) -> None:
         """Wait no more: the handler has ended."""
-        for told in self._open.values():
-            told.how.cancel()
+        for waiter in self._open.values():
+            waiter.how.cancel()
 
-    def suspend(self, waits: Sequence[OpenWait]) -> PauseRequested:
-        """Have this run of the handler end to wait for any of these, and return how."""
+    def suspend(self, waits: Sequence[OpenWait], gathered: Collection[str] = ()) -> PauseRequested:
+        """End this start of the handler to wait for any of these; the `gathered` calls count as one."""
         ends = [wait.expires_at_ms for wait in waits if wait.expires_at_ms is not None]
-        tasks = {name: told.task for name, told in self._open.items()}
-        condition = _condition_of(
-            [(each.condition, tasks.get(each.name)) for each in waits], self._run.own_task
-        )
         reasons = [wait.reason for wait in waits]
-        # Whoever looks for what people have to decide must not miss it beside a timer.
+        # The list of approvals must not miss one that waits beside a timer.
         is_approval = SuspensionReason.WAITING_FOR_APPROVAL in reasons
         lease = self._run.lease
         pause = PauseRequested(None)
         pause.suspend = Suspend(
             execution_id=lease.execution_id,
             fence=lease.fence,
-            condition=condition,
+            condition=_condition_of(waits, gathered),
             reason=SuspensionReason.WAITING_FOR_APPROVAL if is_approval else reasons[0],
             timeout_at_ms=min(ends, default=None),
             timeout_behavior=TimeoutBehavior.RESUME,
@@ -113,7 +105,7 @@ class OpenWaits:
         return pause
 
     async def _consider(self) -> None:
-        # What goes wrong here the handler is told at its next call.
+        # The handler's next call raises the same error.
         with suppress(FlowFabricError, HandlerError, asyncio.CancelledError):
             await self._go_on()
         for _ in range(TURNS_BEFORE_WAITING):
@@ -125,31 +117,50 @@ class OpenWaits:
         if not waits:
             self._considering = None
             return
-        pause = self.suspend([told.wait for told in waits])
-        own = self._run.own_task
-        if own is not None and all(told.task is not own for told in waits):
-            own.cancel("it waits")
-        for told in waits:
-            if own is not None and told.task is not own:
+        own, gathered = self._run.own_task, set[str]()
+        if own is not None and all(waiter.task is not own for waiter in waits):
+            gathered = _cancel_and_find_gathered(own, waits)
+        pause = self.suspend([waiter.wait for waiter in waits], gathered)
+        for waiter in waits:
+            if own is not None and waiter.task is not own:
                 # Others may take an exception for a result, as `gather(return_exceptions=True)` does, or not look.
-                told.how.cancel()
-            elif not told.how.done():
-                told.how.set_result(pause)
+                waiter.how.cancel()
+            elif not waiter.how.done():
+                waiter.how.set_result(pause)
 
 
-def _condition_of(waits: Sequence[Wait], own: asyncio.Task[Any] | None) -> Condition:
-    """Return the condition on which a handler starts again, given its own task."""
-    together = getattr(getattr(own, "_fut_waiter", None), "_children", ())  # of `asyncio.gather`
+def _cancel_and_find_gathered(own: asyncio.Task[Any], waiters: Sequence[_Waiter]) -> set[str]:
+    """Cancel the handler's own task, and return the names of the calls that it has passed to `asyncio.gather`.
+
+    A cancel passes through `gather` at once, but not through `wait`, `as_completed` or a task group. It also passes
+    through branches of the handler, which may act on their own calls: a second cancel of the branches finds those.
+    """
+    calls = {
+        waiter.wait.name: (task, task.cancelling())
+        for waiter in waiters
+        if (task := waiter.task) is not None and getattr(task.get_coro(), "cr_code", None) in CALLS
+    }
+    others = asyncio.all_tasks() - {own, *(task for task, _ in calls.values())} if len(calls) > 1 else ()
+    cancels = {task: task.cancelling() for task in others}
+    own.cancel("it waits")
+    for branch in [task for task, before in cancels.items() if task.cancelling() > before]:
+        branch.cancel()
+    return {
+        name for name, (task, before) in calls.items() if len(calls) > 1 and task.cancelling() == before + 1
+    }
+
+
+def _condition_of(waits: Sequence[OpenWait], together: Collection[str]) -> Condition:
+    """Return the condition on which a handler starts again."""
     gathered: list[str] = []
     single: list[str] = []
     members: list[Condition] = []
-    for condition, task in waits:
+    for wait in waits:
+        condition = wait.condition
         if not isinstance(condition, Single) or called_by(condition.waitpoint) is None:
             members.append(condition)
-        elif task is not None and task in together and getattr(task.get_coro(), "cr_code", None) in CALLS:
-            gathered.append(condition.waitpoint)
         else:
-            single.append(condition.waitpoint)
+            (gathered if wait.name in together else single).append(condition.waitpoint)
     if gathered:
         waitpoints = tuple(gathered)
         members.append(Count(n=len(gathered), distinct="waitpoints", waitpoints=waitpoints))

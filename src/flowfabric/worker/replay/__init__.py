@@ -1,0 +1,24 @@
+"""Replay: a handler starts from its top after a wait, a crash or a retry, and makes the same decisions again.
+
+The rule:
+
+1. **Events reach the handler in turns.** An event is the end of a step, wait or call, or the expiry of an asyncio timer
+   that the handler set beside one. Events that are stored together share a turn. Between two turns the handler runs
+   until it blocks.
+2. **A decision is stored before its consequences.** A result is stored before the handler gets it. Expired timers,
+   caught failures and cancelled steps are stored before the next step, wait or call begins.
+3. **A new start repeats the stored turns in their order.** Then come the answers and ends of waits that arrived in the
+   meantime, oldest first. New steps and timers that had not expired come last.
+4. **A stored event that the handler does not request is skipped.** Concurrent branches get three times their former
+   time to request it, two seconds at most. The run's log has a warning if the request comes later, or if a new step
+   takes the place of a stored one.
+5. **A failure that ends the attempt is forgotten**, with the timeouts and cancels that followed it. The next attempt
+   tries again.
+
+`sequencer` carries out 1 to 4, and `failures` 5. `timers` and `interception` make events of asyncio's timers.
+`open_waits` suspends a handler that only waits. `first` is `ctx.first`. `frames` keeps a stream from repeating itself.
+
+Three functions look into asyncio, because it has no interface for their question: `interception.site_of`,
+`failures.is_retrieved` and `failures.limits_in`. `tests/worker/test_asyncio_internals.py` names the versions of Python
+on which they hold.
+"""

@@ -1,0 +1,159 @@
+"""Failures and cancels that a handler got: stored once it goes on, and forgotten if the attempt fails of them."""
+
+from __future__ import annotations
+
+import asyncio
+import traceback
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from flowfabric.contract.step import StepDone
+from flowfabric.worker.answers import SignalTimeout
+from flowfabric.worker.attempt import Attempt
+from flowfabric.worker.errors import parts_of
+from flowfabric.worker.journal import Journal
+from flowfabric.worker.raised import failure_behind
+from flowfabric.worker.replay.sequencer import Sequencer
+from flowfabric.worker.step_records import StepFailed
+
+_LIMIT_MODULES: Final = frozenset({"asyncio.tasks", "asyncio.timeouts", "flowfabric.deadlines"})
+
+
+class _Unsaved(msgspec.Struct, eq=False):
+    """A failure or a cancel that is not stored, because the attempt may be about to fail of it."""
+
+    error: BaseException
+    name: str
+    describe: Callable[[], StepDone]
+
+
+class _OpenFailure(msgspec.Struct, frozen=True):
+    """A failure that the handler has not answered with another step or wait."""
+
+    name: str
+    task: asyncio.Task[Any] | None
+    """The task that got it."""
+
+
+class Failures:
+    """The failures of one start of a handler. Belongs to the worker's event loop."""
+
+    def __init__(self, run: Attempt, journal: Journal, sequencer: Sequencer) -> None:
+        self._run: Attempt = run
+        self._journal: Journal = journal
+        self._sequencer: Sequencer = sequencer
+        self._unsaved: list[_Unsaved] = []
+        self._saving: asyncio.Future[None] | None = None
+        """Done when the last one is stored."""
+        self._open: list[_OpenFailure] = []
+        self._going_on: asyncio.Task[Any] | None = None
+        """The task that got a result in this round of the event loop."""
+        self.together: dict[str, list[str]] = {}
+        """Entries that are forgotten with a name, such as the tries of a step."""
+
+    @property
+    def are_open(self) -> bool:
+        """Whether a failure is unanswered or unsaved."""
+        return bool(self._unsaved or self._open)
+
+    def give(self, name: str) -> None:
+        """Note that the current task gets a failure."""
+        self._open.append(_OpenFailure(name, asyncio.current_task()))
+
+    def go_on(self) -> None:
+        """Note that the current task gets a result. A step that it begins at once answers no other task."""
+        self._going_on = asyncio.current_task()
+        asyncio.get_running_loop().call_soon(self._stop_going_on, self._going_on)
+
+    def _stop_going_on(self, task: asyncio.Task[Any] | None) -> None:
+        if self._going_on is task:
+            self._going_on = None
+
+    def answer(self) -> None:
+        """Note that the current task begins a step or wait. That answers each failure that the task can know of."""
+        if self._open:
+            self._open = [each for each in self._open if not self._is_known_here(each.task)]
+
+    def _is_known_here(self, failed: asyncio.Task[Any] | None) -> bool:
+        task = asyncio.current_task()
+        if failed is task:
+            return True
+        if failed is not None and not failed.done():
+            return False
+        return task is self._run.own_task or (task is not self._going_on and is_retrieved(failed))
+
+    def keep_later(self, error: BaseException, name: str, describe: Callable[[], StepDone]) -> None:
+        """Store a failure or a cancel if the handler goes on."""
+        self._unsaved.append(_Unsaved(error, name, describe))
+
+    async def keep(self) -> None:
+        """Store the failures, cancels and expired timers that the handler has survived."""
+        sequencer = self._sequencer
+        if self._unsaved:
+            stored = (await self._journal.read()).steps
+            unsaved, self._unsaved = self._unsaved, []
+            for each in unsaved:
+                sequencer.causes.append((each.error, each.name))
+                if each.name not in stored:
+                    self._saving = sequencer.store(each.describe())
+                    self._saving.add_done_callback(lambda saved: saved.exception())  # raised below
+        if sequencer.has_unstored_timers or (self._saving is not None and not self._saving.done()):
+            await sequencer.store(None)
+        sequencer.open_entries.clear()
+
+    async def forget(self, error: BaseException) -> None:
+        """Forget the steps and waits whose failure ends the attempt, and the timers and cancels that followed.
+
+        A failure that was answered with another step or wait is a decision. It stays unless it is the error itself.
+        """
+        if self._saving is not None:  # else it would be stored after it was forgotten
+            await asyncio.wait((self._saving,))
+        names = [each.name for each in self._open] + self._sequencer.open_entries
+        names += _names_behind(error, self._sequencer.causes)
+        again = {part for name in names for part in self.together.get(name, (name,))}
+        again -= {each.name for each in self._unsaved}
+        if again:
+            await self._journal.forget(sorted(again))
+
+
+def is_retrieved(task: asyncio.Task[Any] | None) -> bool:
+    """Say whether the outcome of a finished task was read, or is no exception.
+
+    This tells a branch that handles a failure from one that merely runs after it. asyncio keeps the fact only for its
+    warning "exception was never retrieved". Without the attribute a failure counts as handled, so no decision changes.
+    """
+    return not getattr(task, "_log_traceback", False)
+
+
+def limits_in(error: BaseException) -> list[object]:
+    """Return the objects that asyncio held where an error passed through it; the limit that raised it is among them."""
+    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+    limiting = (frame for frame in frames if frame.f_globals.get("__name__") in _LIMIT_MODULES)
+    return [value for frame in limiting for value in frame.f_locals.values()]
+
+
+def _names_behind(error: BaseException, causes: Sequence[tuple[object, str]]) -> list[str]:
+    """Return the names of the steps and waits whose failure is in an error, and of all that came after the first."""
+    names: list[str] = []
+    found: list[BaseException] = [error]
+    seen: set[int] = set()
+    since = len(causes)
+    while found:
+        each = found.pop()
+        if id(each) in seen:  # causes may go round in a circle
+            continue
+        seen.add(id(each))
+        if isinstance(each, StepFailed | SignalTimeout):
+            names.append(each.name)
+        behind = {id(each), *map(id, limits_in(each))}
+        since = min([since, *(number for number, (cause, _) in enumerate(causes) if id(cause) in behind)])
+        found += parts_of(each)
+        if (failed := failure_behind(each)) is not None:
+            found.append(failed)
+        if each.__cause__ is not None:
+            found.append(each.__cause__)
+        elif isinstance(each, asyncio.CancelledError) and each.__context__ is not None:
+            found.append(each.__context__)
+    return names + [name for _, name in causes[since:]]

@@ -1,0 +1,420 @@
+"""Gives a handler its events in turns: the stored ones in their order, and new ones in the order of storing.
+
+One task does both, so no event overtakes another. The package's docstring has the rule.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from bisect import bisect_right
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from itertools import count, takewhile
+from typing import Final, NamedTuple
+from weakref import WeakSet
+
+from flowfabric.contract.step import StepDone, StepInfo
+from flowfabric.worker.attempt import Attempt
+from flowfabric.worker.journal import Journal, Kept
+from flowfabric.worker.replay.timers import Timer, TimerId, entry_of, timers_in
+
+ROUNDS: Final = 40
+"""Rounds of the event loop in which an event reaches every task of the handler that awaits it."""
+THREAD_ROUNDS: Final = 6
+THREADS_ACT_WITHIN_S: Final = 0.02
+"""Time between two turns for the threads of a plain function, which the event loop does not see."""
+PATIENCE_MIN_S: Final = 0.01
+PATIENCE_MAX_S: Final = 2.0
+PATIENCE_FACTOR: Final = 3
+"""A branch may take this many times as long as before to request a stored event."""
+BATCH_STEPS_MAX: Final = 1_000
+BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
+
+Turn = tuple[int, ...]
+"""Lower turns come first: stored events begin with 0, arrivals with 1."""
+NEW: Final[Turn] = (2,)
+
+
+def stored_turn(step: StepInfo) -> Turn:
+    """Return the turn of a stored event."""
+    return (0, step.turn or step.number)
+
+
+def arrival_turn(at_ms: int) -> Turn:
+    """Return the turn of an answer or an expiry that is not stored as a step yet."""
+    return (1, at_ms)
+
+
+class _Waiter(NamedTuple):
+    turn: Turn
+    number: int
+    """The position of a stored event in the journal."""
+    ticket: int
+    name: str
+    released: asyncio.Future[None]
+    is_own: bool
+    is_call: bool
+
+
+class _Expected(NamedTuple):
+    turn: Turn
+    patience_s: float
+
+
+class Sequencer:
+    """The events of one start of a handler. Belongs to the worker's event loop."""
+
+    def __init__(self, run: Attempt, journal: Journal, under_way: Callable[[], int]) -> None:
+        self._run: Attempt = run
+        self._journal: Journal = journal
+        self._under_way: Callable[[], int] = under_way
+        """Counts the steps and waits that are running."""
+        self._is_loaded: bool = False
+        self._expected: OrderedDict[str | TimerId, _Expected] = OrderedDict()
+        """Stored events that the handler has not requested, in order."""
+        self._has_arrivals: bool = False
+        self._waiters: list[_Waiter] = []
+        """A heap."""
+        self._tickets: count[int] = count()
+        self._holds: int = 0
+        self._is_sequential: bool = True
+        """Only the handler's own task has requested events."""
+        self._last_was_own: bool = True
+        self._overtaken: dict[str | TimerId, str] = {}
+        self._unstored: deque[tuple[StepDone | None, asyncio.Future[None]]] = deque()
+        self._timers: WeakSet[Timer] = WeakSet()
+        self._timer_counts: Counter[str] = Counter()
+        self._stored_timers: dict[TimerId, tuple[Turn, str]] = {}
+        self._due: deque[Timer] = deque()
+        self._expired: list[Timer] = []
+        """Timers that have fired and are not stored."""
+        self._pump: asyncio.Task[None] | None = None
+        self._woken: asyncio.Future[None] | None = None
+        self._countdown: asyncio.Future[None] | None = None
+        self._rounds: int = 0
+        self._is_closed: bool = False
+        self.passed_by: list[str] = []
+        """Stored events that the handler had not requested when it began something new."""
+        self.causes: list[tuple[object, str]] = []
+        """Errors and time limits that the handler got, in order, each with the name of its entry."""
+        self.open_entries: list[str] = []
+        """Entries of timers since which the handler has begun nothing."""
+
+    # Stored events ------------------------------------------------------------------------------------------------
+
+    async def load(self) -> Kept:
+        """Read the journal, and expect the handler to request its events."""
+        kept = await self._journal.read()
+        if self._is_loaded:
+            return kept
+        self._is_loaded = True
+        ends = sorted(step.finished_at_ms for step in kept.steps.values())
+        expected: dict[str | TimerId, _Expected] = {}
+        for name, step in kept.steps.items():
+            waitpoint = kept.waitpoints.get(name)
+            began_ms = step.started_at_ms or (waitpoint.created_at_ms if waitpoint is not None else 0)
+            before = bisect_right(ends, began_ms)
+            pause_s = (began_ms - ends[before - 1]) / 1_000 if before else 0.0
+            expected[name] = _Expected(stored_turn(step), PATIENCE_MIN_S + PATIENCE_FACTOR * pause_s)
+        for entry in kept.timers:
+            for position, timer_id in enumerate(timers_in(entry)):
+                turn = (0, stored_turn(entry)[1] - 1, position)  # just before the rest of the entry's turn
+                self._stored_timers[timer_id] = (turn, entry.name)
+                expected[timer_id] = _Expected(turn, PATIENCE_MIN_S)
+        self._expected.update(sorted(expected.items(), key=lambda each: each[1].turn))
+        self._has_arrivals = any(
+            key not in expected and (each.signals or each.expires_at_ms is not None)
+            for key, each in kept.waitpoints.items()
+        )
+        for timer in self._timers:
+            self._replay_timer(timer)
+        return kept
+
+    def take_turn(self, name: str, turn: Turn) -> bool:
+        """Take a turn at once if it is next, and no other task can still be acting on the previous one."""
+        is_own = asyncio.current_task() is self._run.own_task
+        self._is_sequential = self._is_sequential and is_own
+        if turn is NEW:
+            return self._is_loaded and not self._is_replaying
+        if not is_own or not self._last_was_own or self._next_waiter() is not None:
+            return False
+        upcoming = iter(self._expected.items())
+        first, second = next(upcoming, None), next(upcoming, None)
+        if first is None or first[0] != name or (second is not None and second[1].turn == turn):
+            return False
+        del self._expected[name]
+        return True
+
+    async def wait(self, name: str, turn: Turn, number: int = 0, *, is_call: bool = False) -> None:
+        """Wait for the turn of an event."""
+        if not self.take_turn(name, turn):
+            self._expected.pop(name, None)
+            is_own = asyncio.current_task() is self._run.own_task
+            await self._enqueue(turn, number, name, is_own=is_own, is_call=is_call)
+
+    def overtaken_by(self, name: str) -> str | None:
+        """Return the later stored event that a concurrent handler got while it had not requested this one."""
+        return None if self._is_sequential else self._overtaken.get(name)
+
+    @contextmanager
+    def hold(self) -> Generator[None]:
+        """Replay no other event while the current one is being read."""
+        self._holds += 1
+        try:
+            yield
+        finally:
+            self._holds -= 1
+            self._wake()
+
+    # New events ---------------------------------------------------------------------------------------------------
+
+    def store(self, step: StepDone | None) -> asyncio.Future[None]:
+        """Store a step, and complete in its turn. None stores only the timers and steps before it."""
+        stored: asyncio.Future[None] = self._run.loop.create_future()
+        self._unstored.append((step, stored))
+        self._wake()
+        return stored
+
+    @property
+    def has_unstored_timers(self) -> bool:
+        """Whether timers have fired that are not stored yet, or are being stored."""
+        return bool(self._expired)
+
+    # Timers -------------------------------------------------------------------------------------------------------
+
+    @property
+    def has_timers(self) -> bool:
+        """Whether a timer of the handler may still expire."""
+        return any(timer.is_set for timer in self._timers)
+
+    def set_timer(
+        self,
+        site: str,
+        callback: Callable[[], object],
+        schedule: Callable[..., asyncio.TimerHandle],
+        *,
+        is_own_sleep: bool,
+        limit: object,
+    ) -> asyncio.TimerHandle:
+        """Set a timer. If it expired at an earlier start, it fires in its stored turn instead of at its time."""
+        self._timer_counts[site] += 1
+        timer = Timer((site, self._timer_counts[site]), callback, is_own_sleep, limit)
+        timer.handle = schedule(self._fall_due, timer)
+        timer.limit = limit or timer.handle
+        self._timers.add(timer)
+        self._replay_timer(timer)
+        return timer.handle
+
+    def _replay_timer(self, timer: Timer) -> None:
+        if timer.id not in self._stored_timers or self._is_closed:
+            return
+        turn, entry = self._stored_timers[timer.id]
+
+        def fire(_: object) -> None:
+            self.causes.append((timer.limit, entry))
+            timer.fire()
+
+        self._is_sequential = False
+        self._expected.pop(timer.id, None)
+        self._enqueue(turn, 0, "", is_own=False, is_call=False).add_done_callback(fire)
+
+    def _fall_due(self, timer: Timer) -> None:
+        if self.is_ending:
+            timer.fire()
+        elif timer.id not in self._stored_timers:
+            is_alone = not self._under_way() and not any(
+                each.is_set for each in self._timers if each is not timer
+            )
+            if timer.is_own_sleep and is_alone:
+                timer.fire()  # nothing races with it, so it decides nothing
+            else:
+                self._is_sequential = False
+                self._due.append(timer)
+                self._wake()
+
+    # The end ------------------------------------------------------------------------------------------------------
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the worker stops the handler's tasks, rather than the handler itself."""
+        return self._is_closed or self._run.why_cancelled is not None or self._run.pause is not None
+
+    def close(self) -> None:
+        """Replay nothing more: the handler has ended. Steps that still run are stored, and timers just fire."""
+        self._is_closed = True
+        self._expected.clear()
+        self._has_arrivals = False
+        for waiter in self._waiters:
+            waiter.released.cancel()
+        self._wake()
+
+    # Turns --------------------------------------------------------------------------------------------------------
+
+    @property
+    def _is_replaying(self) -> bool:
+        return bool(self._expected) or self._has_arrivals or self._next_waiter() is not None
+
+    def _next_waiter(self) -> _Waiter | None:
+        while self._waiters and self._waiters[0].released.done():  # it was cancelled
+            heapq.heappop(self._waiters)
+        return self._waiters[0] if self._waiters else None
+
+    def _enqueue(
+        self, turn: Turn, number: int, name: str, *, is_own: bool, is_call: bool
+    ) -> asyncio.Future[None]:
+        waiter = _Waiter(
+            turn, number, next(self._tickets), name, self._run.loop.create_future(), is_own, is_call
+        )
+        heapq.heappush(self._waiters, waiter)
+        self._rounds = self._rounds_max  # more requests may follow this one
+        self._wake()
+        return waiter.released
+
+    @property
+    def _has_work(self) -> bool:
+        while self._due and not self._due[0].is_set:
+            self._due.popleft()
+        return bool(self._unstored or self._due) or self._next_waiter() is not None
+
+    def _wake(self) -> None:
+        if self._woken is not None and not self._woken.done():
+            self._woken.set_result(None)
+        if self._pump is None and self._has_work:
+            self._pump = self._run.loop.create_task(self._give_turns())
+
+    async def _give_turns(self) -> None:
+        try:
+            while self._has_work:
+                if self._due and not self._is_loaded:
+                    await asyncio.gather(
+                        self.load(), return_exceptions=True
+                    )  # the first step raises an error
+                if self._unstored and (self._is_replaying or not self._due):
+                    await self._store_turn()
+                elif self._is_replaying:
+                    await self._replay_turn()
+                elif self._due:
+                    await self._timer_turn()
+        finally:
+            self._pump = None
+
+    async def _replay_turn(self) -> None:
+        """Release the waiters of the lowest turn, unless something has to come before."""
+        await self._let_handler_run()
+        waiter = self._next_waiter()
+        if self._unstored or not self._has_work:
+            return
+        if self._holds:
+            await self._is_woken_within(None)
+            return
+        turn = waiter.turn if waiter is not None else NEW
+        missing = dict(takewhile(lambda each: each[1].turn <= turn, self._expected.items()))
+        if missing and not self._is_sequential:
+            patience_s = min(PATIENCE_MAX_S, max(each.patience_s for each in missing.values()))
+            if await self._is_woken_within(patience_s):
+                return
+        released = self._pop_turn(turn)
+        for name in missing:
+            del self._expected[name]
+        if turn is NEW:
+            self.passed_by += [name for name in missing if isinstance(name, str)]
+            self._has_arrivals = False
+        elif released and released[0].number:
+            self._overtaken |= dict.fromkeys(missing, released[0].name)
+        self._last_was_own = [each.is_own for each in released] == [True]
+        for each in released:
+            each.released.set_result(None)
+        if not self._is_sequential:
+            self._let_handler_run()
+        if self._run.own_task is None and self._next_waiter() is not None:
+            await asyncio.sleep(THREADS_ACT_WITHIN_S)
+
+    def _pop_turn(self, turn: Turn) -> list[_Waiter]:
+        """Take the waiters of a turn. Consecutive ends of calls share one, so that their results are read together."""
+        found: list[_Waiter] = []
+        only_calls = True
+        while (waiter := self._next_waiter()) is not None:
+            only_calls = only_calls and waiter.is_call
+            if waiter.turn != turn and not (found and only_calls):
+                break
+            found.append(heapq.heappop(self._waiters))
+        return found
+
+    async def _timer_turn(self) -> None:
+        await self._let_handler_run()
+        if self._due and (timer := self._due.popleft()).is_set:
+            self._expired.append(timer)
+            timer.fire()
+            await self._let_handler_run()
+
+    async def _store_turn(self) -> None:
+        """Store the steps that have finished in one call, after the timers that have expired; then release them."""
+        batch = self._pop_batch()
+        steps = [step for step, _ in batch if step is not None]
+        if self._expired:
+            entry = entry_of(f"{self._run.lease.lease_epoch}.{next(self._tickets)}", self._expired)
+            self.causes += [(timer.limit, entry.name) for timer in self._expired]
+            self.open_entries.append(entry.name)
+            steps.insert(0, entry)
+        try:
+            if steps:
+                await self._journal.store(steps)
+        except BaseException as error:
+            # Requests that wait for this batch must not begin either.
+            for _, stored in [*batch, *(each for each in self._unstored if each[0] is None)]:
+                if not stored.done():
+                    stored.set_exception(error)
+            if not isinstance(error, Exception | asyncio.CancelledError):
+                raise
+            return
+        finally:
+            self._expired.clear()
+        if self._countdown is not None:
+            await self._countdown
+        if self._under_way() > len(batch):  # the next turn may follow at once
+            self._let_handler_run()
+        for _, stored in batch:
+            if not stored.done():
+                stored.set_result(None)
+
+    def _pop_batch(self) -> list[tuple[StepDone | None, asyncio.Future[None]]]:
+        batch: list[tuple[StepDone | None, asyncio.Future[None]]] = []
+        size = 0
+        while self._unstored and len(batch) < BATCH_STEPS_MAX:
+            step = self._unstored[0][0]
+            size += len(step.payload.data) if step is not None else 0
+            if batch and size > BATCH_BYTES_MAX:
+                break
+            batch.append(self._unstored.popleft())
+        return batch
+
+    @property
+    def _rounds_max(self) -> int:
+        return ROUNDS if self._run.own_task is not None else THREAD_ROUNDS
+
+    def _let_handler_run(self) -> asyncio.Future[None]:
+        """Return a future that is done when the handler has acted on its last event."""
+        self._rounds = self._rounds_max
+        if self._countdown is None:
+            self._countdown = self._run.loop.create_future()
+            self._count_down(self._countdown)
+        return self._countdown
+
+    def _count_down(self, countdown: asyncio.Future[None]) -> None:
+        self._rounds -= 1
+        if self._rounds > 0:
+            self._run.loop.call_soon(self._count_down, countdown)
+            return
+        self._countdown = None
+        if not countdown.done():
+            countdown.set_result(None)
+
+    async def _is_woken_within(self, seconds: float | None) -> bool:
+        """Wait for a request, a step to store, a timer, or the end of a hold."""
+        woken = self._woken = self._run.loop.create_future()
+        await asyncio.wait((woken,), timeout=seconds)
+        if not woken.done():  # on a busy event loop the handler's I/O may have ended in the same round
+            await self._let_handler_run()
+        return woken.done()

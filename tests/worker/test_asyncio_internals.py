@@ -1,0 +1,113 @@
+"""The facts that replay reads from asyncio without an interface. They hold on CPython 3.11, 3.12, 3.13 and 3.14.
+
+On a later Python the first test fails: run the others there, and add the version.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+from flowfabric.deadlines import within
+from flowfabric.worker.replay.failures import is_retrieved, limits_in
+from flowfabric.worker.replay.interception import site_of
+
+CHECKED = {(3, 11), (3, 12), (3, 13), (3, 14)}
+
+
+def test_this_python_was_checked() -> None:
+    """A new version of Python is not taken on trust."""
+    assert sys.version_info[:2] in CHECKED
+
+
+async def test_a_failure_is_retrieved_when_its_task_was_read() -> None:
+    """Waiting for the task does not read it."""
+
+    async def fail() -> None:
+        raise OSError
+
+    task = asyncio.create_task(fail())
+    await asyncio.wait((task,))
+    assert not is_retrieved(task)
+    task.exception()
+    assert is_retrieved(task)
+
+
+def never() -> asyncio.Future[None]:
+    return asyncio.get_running_loop().create_future()
+
+
+async def by_timeout() -> None:
+    async with asyncio.timeout(0.001):
+        await never()
+
+
+async def by_within() -> None:
+    async with within(0.001):
+        await never()
+
+
+async def by_wait_for() -> None:
+    await asyncio.wait_for(never(), 0.001)
+
+
+async def by_wait() -> None:
+    await asyncio.wait((never(),), timeout=0.001)
+
+
+async def by_as_completed() -> None:
+    for each in asyncio.as_completed((never(),), timeout=0.001):
+        await each
+
+
+async def by_sleep() -> None:
+    await asyncio.sleep(0.001)  # sleeps: its timer is the point
+
+
+async def by_the_loop() -> None:
+    asyncio.get_running_loop().call_later(60, print).cancel()
+
+
+async def timers_of(handler: Callable[[], Awaitable[None]]) -> tuple[list[Any], BaseException | None]:
+    """Return the site and the limit of each timer that a function sets, and its error."""
+    loop, found = asyncio.get_running_loop(), list[Any]()
+
+    def watch(schedule: Callable[..., Any]) -> Callable[..., Any]:
+        def set_timer(when: float, callback: Any, *args: Any, **options: Any) -> Any:
+            handle = schedule(when, callback, *args, **options)
+            if (site := site_of(sys._getframe(1))) is not None:
+                found.append((site, getattr(callback, "__self__", handle)))
+            return handle
+
+        return set_timer
+
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ("call_at", "call_later"):
+            patch.setattr(loop, name, watch(getattr(loop, name)))
+        (error,) = await asyncio.gather(handler(), return_exceptions=True)
+    return found, error
+
+
+@pytest.mark.parametrize("handler", [by_timeout, by_within, by_wait_for, by_wait, by_as_completed, by_sleep])
+async def test_a_timer_is_named_after_the_function_that_sets_it(handler: Any) -> None:
+    """It counts once, under the same name on every version: journals hold that name."""
+    timers, _ = await timers_of(handler)
+    assert [site for site, _ in timers] == [handler.__name__]
+
+
+async def test_timers_set_on_the_loop_itself_are_left_alone() -> None:
+    """Libraries set such timers for their connections."""
+    assert (await timers_of(by_the_loop))[0] == []
+
+
+@pytest.mark.parametrize("handler", [by_timeout, by_within, by_wait_for])
+async def test_a_timeout_error_leads_to_its_limit(handler: Any) -> None:
+    """So the next attempt gets its time again, and other limits stay expired."""
+    ((_, limit),), error = await timers_of(handler)
+    ((_, other),), _ = await timers_of(handler)
+    assert isinstance(error, TimeoutError)
+    assert [any(each is wanted for each in limits_in(error)) for wanted in (limit, other)] == [True, False]
