@@ -127,7 +127,7 @@ def left_of(steps: Steps, *, are_waits: bool = False) -> list[str]:
     found: dict[str, str] = {}
     for name in steps.passed_by:
         step, base = kept.steps.get(name), tried_name(name)
-        if step is None or not _is_handlers(step) or base in steps.names or name in steps.decided:
+        if step is None or not _is_handlers(step) or steps.was_requested(base) or name in steps.decided:
             continue
         if (name in kept.waitpoints) is are_waits:
             found[base] = name  # of several tries the last one

@@ -43,6 +43,8 @@ class OpenWait(msgspec.Struct):
     condition: Condition
     reason: SuspensionReason
     expires_at_ms: int | None
+    look_after_s: float | None = None
+    """Set for a wait that can end while steps run beside it."""
 
 
 class _Waiter(msgspec.Struct):
@@ -65,12 +67,17 @@ class OpenWaits:
         self._open: dict[str, _Waiter] = {}
         self._considering: asyncio.Task[None] | None = None
 
-    async def until_suspended(self, wait: OpenWait) -> PauseRequested:
-        """Return how the run of the handler ends, once it does nothing but wait."""
+    async def until_suspended(self, wait: OpenWait, runs_steps: Callable[[], bool]) -> PauseRequested | None:
+        """Return how this start of the handler ends, once it only waits; None when it is time to look again."""
         how: asyncio.Future[PauseRequested] = asyncio.get_running_loop().create_future()
         self._open[wait.name] = _Waiter(wait, how, asyncio.current_task())
         self.consider()
         try:
+            while wait.look_after_s is not None and not how.done():
+                await asyncio.wait((how,), timeout=wait.look_after_s)
+                # Without steps the handler is about to be suspended, and looks would keep it from that.
+                if not how.done() and runs_steps():
+                    return None
             return await how
         finally:
             self._open.pop(wait.name, None)

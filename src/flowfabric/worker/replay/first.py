@@ -1,0 +1,118 @@
+"""`ctx.first`: run several branches, return the first to end, and store which one it was.
+
+Every start runs all branches, so that their names, inboxes and timers count alike. Once the choice is stored, only its
+branch can win, and the others begin nothing new.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextvars import ContextVar
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from flowfabric.client.durations import Duration, instant_ms, milliseconds
+from flowfabric.contract.errors import Misuse
+from flowfabric.contract.step import StepDone
+from flowfabric.worker.errors import PermanentError
+
+if TYPE_CHECKING:
+    from flowfabric.worker.steps import Steps
+
+Time = Duration | datetime
+Sleep = Callable[[str, Time], Coroutine[Any, Any, None]]
+
+_BRANCHES: Final[ContextVar[tuple[tuple[_Race, str], ...]]] = ContextVar("flowfabric_branches", default=())
+"""The races that enclose the current task, each with the task's branch."""
+
+
+class _Race:
+    def __init__(self, stored: str | None) -> None:
+        self.stored: str | None = stored
+        """The winner of an earlier start."""
+        self.winner: str | None = None
+        self.tasks: dict[str, asyncio.Task[Any]] = {}
+
+    async def run(self, label: str, branch: Awaitable[Any]) -> Any:
+        _BRANCHES.set((*_BRANCHES.get(), (self, label)))
+        try:
+            return await branch
+        finally:
+            if self.winner is None and self.stored in (None, label):
+                self.winner = label
+                # At once: a branch whose event came in the same turn must not take it, or a message would be lost.
+                for other, task in self.tasks.items():
+                    if other != label and not task.cancelling():
+                        task.cancel()
+
+
+def is_in_branch() -> bool:
+    """Say whether the current task belongs to a branch of `ctx.first`."""
+    return bool(_BRANCHES.get())
+
+
+def has_lost() -> bool:
+    """Say whether the current task's branch lost at an earlier start, and is about to be cancelled again."""
+    return any(race.winner is None and race.stored not in (None, label) for race, label in _BRANCHES.get())
+
+
+async def first(
+    steps: Steps, name: str, branches: Mapping[str, Awaitable[Any] | Time], sleep: Sleep
+) -> tuple[str, Any]:
+    """Return the label and the result of the branch that ends first, or raise its error."""
+    entry = f"first of {name}"
+    pending: list[object] = [each for each in (name, *branches.values()) if inspect.isawaitable(each)]
+    try:
+        _check(name, entry, branches)
+        steps.check_unused(entry)
+        race = _Race(await _read_winner(steps, entry, branches))
+        for label, branch in branches.items():
+            if isinstance(branch, Time):
+                pending.append(branch := sleep(f"{name}: {label}", branch))
+            race.tasks[label] = asyncio.create_task(race.run(label, branch))
+        await asyncio.gather(*race.tasks.values(), return_exceptions=True)
+    finally:
+        for each in pending:
+            if inspect.iscoroutine(each) and inspect.getcoroutinestate(each) == inspect.CORO_CREATED:
+                each.close()
+            elif isinstance(each, asyncio.Future):
+                each.cancel()
+    assert race.winner is not None, "the last branch to end wins, or the stored one"
+    value = race.tasks[race.winner].result()
+    if await steps.begin(entry) is None:
+        await steps.succeed(entry, steps.now_ms(), race.winner)
+    return race.winner, value
+
+
+def _check(name: object, entry: str, branches: Mapping[str, object]) -> None:
+    if not isinstance(name, str) or not name or not branches:
+        raise Misuse(
+            'ctx.first takes a name and then its branches by keyword: ctx.first("reply", answer=..., late="3d")'
+        )
+    StepDone(name=entry).check()
+    for label, branch in branches.items():
+        if isinstance(branch, datetime):
+            instant_ms(branch, label)
+        elif isinstance(branch, str | int | float | timedelta):
+            milliseconds(branch, label)
+        elif not inspect.isawaitable(branch):
+            raise Misuse(
+                f"branch {label!r} of ctx.first({name!r}) is of type {type(branch).__name__}: pass a time, or a step, "
+                f"wait or call without `await`, as in {label}=ctx.step(...)"
+            )
+
+
+async def _read_winner(steps: Steps, entry: str, branches: Mapping[str, object]) -> str | None:
+    stored = await steps.read(entry)
+    winner = msgspec.json.decode(stored.payload.data, type=str) if stored is not None else None
+    if winner is not None and winner not in branches:
+        raise PermanentError(
+            f"this run has chosen {winner!r} as the {entry}, and the code has no such branch any more: keep the "
+            "branch for runs under way",
+            category="choice_changed",
+        )
+    return winner

@@ -1,0 +1,305 @@
+"""`ctx.first`: the first of several steps, waits, calls and times, and the same one at every start."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+
+from flowfabric import App, Context, StepFailed, SyncContext, TaskFailed
+from flowfabric.contract.attempt import AttemptReadLog
+from flowfabric.testing import Lab
+from flowfabric.worker.history import read_history
+from flowfabric.worker.history_check import play
+
+app = App("first")
+called: Counter[str] = Counter()
+chosen: list[Any] = []
+bodies: list[Callable[[Context], Awaitable[Any]]] = []
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    for each in (called, chosen, bodies):
+        each.clear()
+    return app
+
+
+async def work(name: str, *seconds: float) -> str:
+    """Take the next of these times; fail after a negative one."""
+    called[name] += 1
+    length = seconds[called[name] - 1]
+    await asyncio.sleep(abs(length))  # sleeps: by virtual time
+    if length < 0:
+        raise OSError(name)
+    return name
+
+
+@app.task
+async def elsewhere(seconds: float) -> str:
+    return await work("elsewhere", seconds)
+
+
+@app.task(retries=1, backoff="1s")
+async def chooses(ctx: Context) -> Any:
+    """Run the test's body, and start again twice."""
+    chosen.append(await bodies[-1](ctx))
+    await ctx.sleep("once more", "1h")
+    await ctx.sleep("and again", "1h")
+    return chosen[-1]
+
+
+async def start(ff: Lab, body: Callable[[Context], Awaitable[Any]]) -> Any:
+    bodies.append(body)
+    return await ff.submit(chooses)
+
+
+async def outcome(run: Any) -> Any:
+    """Return the choice, which was the same at each start."""
+    found = await run.result()
+    assert len(chosen) >= 3 and chosen == len(chosen) * chosen[:1]
+    return found
+
+
+async def log_of(ff: Lab, run: Any) -> list[str]:
+    page = await ff.backend.attempt.read_log(AttemptReadLog(execution_id=run.id, attempt_index=0))
+    return [line.text for line in page.lines]
+
+
+async def reply(ctx: Context) -> Any:
+    return await ctx.first("reply", answer=ctx.wait_for_signal("review", type=str), late="3d")
+
+
+@pytest.mark.parametrize(("days", "expected"), [(2, ["answer", "yes"]), (4, ["late", None])])
+async def test_a_wait_or_a_time(ff: Lab, days: int, expected: list[Any]) -> None:
+    """The run is suspended meanwhile, and the choice is one of its steps."""
+    run = await start(ff, reply)
+    assert await run.state == "suspended"
+    await ff.advance(days=days)
+    if days < 3:
+        await run.signal("review", "yes")
+    assert await outcome(run) == expected
+    assert "first of reply" in [step.name for step in await run.steps()]
+    assert await log_of(ff, run) == []
+
+
+@pytest.mark.parametrize("winner", ["step", "time", "date", "call", "signal"])
+async def test_every_kind_can_beat_a_step_that_runs(ff: Lab, winner: str) -> None:
+    """Waits end while the step runs. It is cancelled, and never called again."""
+    began = ff.clock.now_ms() / 1_000
+
+    def seconds(label: str) -> int:
+        return 10 if label == winner else 60
+
+    async def body(ctx: Context) -> Any:
+        label, _ = await ctx.first(
+            "race",
+            step=ctx.step("step", work, "step", seconds("step")),
+            time=seconds("time"),
+            date=datetime.fromtimestamp(began + seconds("date"), UTC),
+            call=ctx.call(elsewhere, seconds=seconds("call")),
+            signal=ctx.wait_for_signal("stop"),
+        )
+        return label
+
+    run = await start(ff, body)
+    await ff.advance(seconds=9)
+    assert chosen == []
+    if winner == "signal":
+        await run.signal("stop")
+    await ff.advance(seconds=3.5)
+    assert chosen == [winner]
+    assert await outcome(run) == winner
+    assert called == {"step": 1, "elsewhere": 1}
+
+
+async def test_the_stored_choice_outweighs_the_clock(ff: Lab) -> None:
+    """The winner is far slower at later starts, outside of steps. The loser still begins nothing."""
+
+    async def own() -> str:
+        event = asyncio.Event()
+        asyncio.get_running_loop().call_later(
+            600 if chosen else 1, event.set
+        )  # a timer that the engine does not see
+        await event.wait()
+        return "own"
+
+    async def two_steps(ctx: Context) -> None:
+        await ctx.step("one", work, "one", 5)
+        await ctx.step("two", work, "two", 0)
+
+    async def body(ctx: Context) -> Any:
+        return await ctx.first("race", steps=two_steps(ctx), own=own())
+
+    assert await outcome(await start(ff, body)) == ["own", "own"]
+    assert (called["one"], called["two"]) == (1, 0)
+
+
+@pytest.mark.parametrize("early", [True, False])
+async def test_no_message_is_lost_between_two_inboxes(ff: Lab, early: bool) -> None:
+    """Messages of both are there at the same instant. The loser's message stays for the next round."""
+
+    async def body(ctx: Context) -> Any:
+        if early:
+            await ctx.wait_for_signal("go")
+        found = []
+        for number in range(6):
+            label, message = await ctx.first(f"next {number}", a=ctx.inbox("a").get(), b=ctx.inbox("b").get())
+            found.append(f"{label}{message.value}")
+        return found
+
+    run = await start(ff, body)
+    for number in range(3):
+        await run.signal("a", number)
+        await run.signal("b", number)
+    if early:
+        await run.signal("go")
+    assert sorted(await outcome(run), key=lambda each: each[0]) == ["a0", "a1", "a2", "b0", "b1", "b2"]
+
+
+async def test_a_loop_polls_beside_one_call(ff: Lab) -> None:
+    """A call that lost goes on, and the next round waits for the same run."""
+
+    async def body(ctx: Context) -> Any:
+        for number in range(9):
+            label, value = await ctx.first(f"poll {number}", done=ctx.call(elsewhere, seconds=25), tick="10s")
+            if label == "done":
+                return [number, value]
+        return None
+
+    assert await outcome(await start(ff, body)) == [2, "elsewhere"]
+    assert called == {"elsewhere": 1}
+
+
+async def test_races_nest(ff: Lab) -> None:
+    """A branch may be another `ctx.first`, which wins or is cancelled as a whole."""
+
+    async def body(ctx: Context) -> Any:
+        inner = ctx.first("inner", a=ctx.step("a", work, "a", 9), b=ctx.step("b", work, "b", 5))
+        lost = ctx.first("lost", c=ctx.step("c", work, "c", 20), late="1m")
+        return await ctx.first("outer", inner=inner, lost=lost)
+
+    assert await outcome(await start(ff, body)) == ["inner", ["b", "b"]]
+    assert called == {"a": 1, "b": 1, "c": 1}
+
+
+@pytest.mark.parametrize("is_caught", [True, False])
+async def test_the_error_of_the_first_branch_is_raised(ff: Lab, is_caught: bool) -> None:
+    """Caught, it stays. Otherwise the next attempt races again."""
+
+    async def body(ctx: Context) -> Any:
+        try:
+            return await ctx.first(
+                "race", a=ctx.step("a", work, "a", -1, 9), b=ctx.step("b", work, "b", 5, 5)
+            )
+        except StepFailed as failed:
+            if not is_caught:
+                raise
+            return failed.name
+
+    assert await outcome(await start(ff, body)) == ("a" if is_caught else ["b", "b"])
+    assert called == dict.fromkeys("ab", 1 if is_caught else 2)
+
+
+async def test_a_loser_cleans_up_across_a_crash(ff: Lab) -> None:
+    """`ctx.first` returns when the cancelled branches have ended, also with steps of their own."""
+
+    async def books(ctx: Context) -> None:
+        try:
+            await ctx.wait_for_signal("confirmed")
+        except asyncio.CancelledError:
+            await ctx.step("release", work, "release", 1, 1)
+            raise
+
+    async def body(ctx: Context) -> Any:
+        return await ctx.first("race", books=books(ctx), quick=ctx.step("quick", work, "quick", 1))
+
+    ff.crash_at("release")
+    assert await outcome(await start(ff, body)) == ["quick", "quick"]
+    assert called == {"quick": 1, "release": 2}
+
+
+async def test_check_plays_a_choice_and_names_a_branch_that_is_gone(ff: Lab) -> None:
+    """Before and after the choice the run goes on with its own code. Without the chosen branch it fails for good."""
+
+    async def played() -> Any:
+        return await asyncio.to_thread(
+            play, await read_history(ff.backend, run.id, ff.clock.now_ms()), chooses
+        )
+
+    run = await start(ff, reply)
+    assert (await played()).message == "waits for 'review'"
+    await run.signal("review", "yes")
+    assert (await played()).outcome == "goes_on"
+    bodies.append(lambda ctx: ctx.first("reply", verdict=ctx.wait_for_signal("review"), late="3d"))
+    found = await played()
+    assert found.outcome == "fails" and "has chosen 'answer' as the first of reply" in found.message
+    with pytest.raises(TaskFailed) as failed:
+        await run.result()
+    assert failed.value.category == "choice_changed"
+
+
+async def twice(ctx: Context) -> None:
+    await ctx.first("same", now=0)
+    await ctx.first("same", a=ctx.step("a", work, "a", 0))
+
+
+@pytest.mark.parametrize(
+    ("body", "message"),
+    [
+        (lambda ctx: ctx.first("empty"), "takes a name and then its branches"),
+        (lambda ctx: ctx.first(ctx.step("a", work, "a", 0), late="1s"), "takes a name and then its branches"),
+        (lambda ctx: ctx.first("x", a=ctx.step("a", work, "a", 0), b=work), "branch 'b' .* of type function"),
+        (
+            lambda ctx: ctx.first("x", a=ctx.step("a", work, "a", 0), late="soon"),
+            "late='soon' is not a length",
+        ),
+        (twice, "'first of same' is used twice"),
+    ],
+)
+async def test_a_wrong_call_begins_nothing(ff: Lab, body: Any, message: str) -> None:
+    """The run fails with the way out, and no step has run."""
+    with pytest.raises(TaskFailed, match=message):
+        await (await start(ff, body)).result()
+    assert not called
+
+
+@app.task
+def plainly(ctx: SyncContext) -> Any:
+    chosen.append(ctx.first("reply", answer=lambda ctx: ctx.wait_for_signal("review", type=str), late="3d"))
+    ctx.sleep("once more", "1h")
+    ctx.sleep("and again", "1h")
+    return chosen[-1]
+
+
+@pytest.mark.parametrize(("days", "expected"), [(2, ["answer", "yes"]), (4, ["late", None])])
+async def test_a_plain_function_chooses_too(ff: Lab, days: int, expected: list[Any]) -> None:
+    """Its branches are functions of the asynchronous context."""
+    run = await ff.submit(plainly)
+    assert await run.state == "suspended"
+    await ff.advance(days=days)
+    if days < 3:
+        await run.signal("review", "yes")
+    assert await outcome(run) == expected
+
+
+async def test_a_choice_by_asyncio_that_cannot_be_repeated_is_in_the_log(ff: Lab) -> None:
+    """A branch takes a minute longer before its step, by a clock that the engine does not see."""
+
+    async def body(ctx: Context) -> Any:
+        async def branch() -> None:
+            event = asyncio.Event()
+            asyncio.get_running_loop().call_later(60 if chosen else 0, event.set)
+            await event.wait()
+            await ctx.step("a", work, "a", 1)
+
+        await asyncio.gather(branch(), ctx.step("b", work, "b", 2))
+
+    run = await start(ff, body)
+    await outcome(run)
+    assert "'a' came before 'b' at an earlier start, and after it now" in (await log_of(ff, run))[0]
+    assert called == {"a": 1, "b": 1}
