@@ -9,10 +9,10 @@ from typing import Any, Final
 
 import typer
 
-from flowfabric.cli.command import COMMON_OPTIONS, CONNECTION_OPTIONS
+from flowfabric.cli.command import SHARED
 from flowfabric.cli.root import build
 
-_SHARED: Final = frozenset({*CONNECTION_OPTIONS, *COMMON_OPTIONS, "help"})
+_SHARED: Final = SHARED | {"help"}
 _INTRODUCTION: Final = """# Command line
 
 `flowfabric COMMAND --help` shows the same. Ids may be shortened as long as only one begins so. Exit statuses: 0 done,

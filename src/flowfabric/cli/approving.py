@@ -6,39 +6,45 @@ import sys
 import time
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
+import msgspec
 import typer
+from msgspec.structs import replace
 
-from flowfabric.cli import many
+from flowfabric.cli import many, output
 from flowfabric.cli.command import Session, connected
-from flowfabric.cli.listing import LIMIT_DEFAULT, Kind, Limit, NamespaceName
+from flowfabric.cli.identify import resolve, short
+from flowfabric.cli.listing import LIMIT_DEFAULT, Kind, NamespaceName
+from flowfabric.cli.options import Cursor, Id, Limit, argument, option
 from flowfabric.cli.reading import JSON_TYPE, read_payload
+from flowfabric.contract import ids, limits
+from flowfabric.contract.approval_links import LinkRevoke
+from flowfabric.contract.conditions import sources_at
+from flowfabric.contract.errors import ExecutionNotFound, WaitpointNotFound
+from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.paging import read_up_to
+from flowfabric.contract.payloads import Payload
+from flowfabric.contract.relations import called_by
+from flowfabric.contract.signal import SignalAccepted, SignalDuplicate, SignalList, SignalSend
+from flowfabric.contract.suspension import (
+    SuspensionInfo,
+    SuspensionList,
+    SuspensionPage,
+    WaitpointInfo,
+    WaitpointRead,
+)
+from flowfabric.telemetry.printable import printable
 
 if TYPE_CHECKING:
     from flowfabric.client.facade import Client
-    from flowfabric.contract.ids import ExecutionId
-    from flowfabric.contract.payloads import Payload
-    from flowfabric.contract.signal import SignalAccepted, SignalDuplicate
-    from flowfabric.contract.suspension import SuspensionInfo, WaitpointInfo
 
 CLI: Final = "cli"
 """Who decides where nobody says so."""
 ABOUT_SHOWN: Final = 60
 """So many characters of what is to be approved are listed."""
 
-Id = Annotated[str, typer.Argument(metavar="ID", help="May be shortened.")]
-Key = Annotated[
-    str | None,
-    typer.Argument(
-        metavar="[KEY]", help="The name of the question, if the run asks several.", show_default=False
-    ),
-]
-Reason = Annotated[str, typer.Option("--reason", metavar="TEXT", help="The run gets it.")]
-As = Annotated[
-    str,
-    typer.Option(
-        "--as", metavar="NAME", help="The person who decides, where the server's tokens have no names."
-    ),
-]
+Key = Annotated[str | None, argument("[KEY]", "The name of the question, if the run asks several.")]
+Reason = Annotated[str, option("--reason TEXT", "The run gets it.")]
+As = Annotated[str, option("--as NAME", "The person who decides, where the server's tokens have no names.")]
 
 
 def add(app: typer.Typer, panel: str) -> None:
@@ -55,40 +61,17 @@ async def approvals(
     kind: Kind = None,
     namespace: NamespaceName = None,
     limit: Limit = LIMIT_DEFAULT,
-    cursor: Annotated[
-        str | None,
-        typer.Option("--cursor", metavar="TEXT", help="Go on where a page ended.", show_default=False),
-    ] = None,
+    cursor: Cursor = None,
 ) -> None:
     """List runs that wait for people or signals, longest first."""
-    from msgspec.structs import replace
-
-    from flowfabric.cli import output
-    from flowfabric.cli.identify import short
-    from flowfabric.contract import ids, limits
-    from flowfabric.contract.relations import called_by
-    from flowfabric.contract.suspension import SuspensionList
-
     client = await session.client()
-    found: list[SuspensionInfo] = []
-    while len(found) < limit:
-        query = SuspensionList(
-            namespace=None if namespace is None else ids.Namespace(namespace),
-            kind=None if kind is None else ids.Kind(kind),
-            cursor=cursor,
-            limit=min(limit - len(found), limits.SUSPENSION_PAGE_MAX),
-        )
-        page = await client.stores.suspension.list(query)
-        # Without a waitpoint only an operator helps, or, if there is a limit, time: such a run sleeps.
-        asking = [
-            replace(info, waitpoints=tuple(each for each in info.waitpoints if called_by(each.key) is None))
-            for info in page.suspensions
-            if not info.waitpoints or not all(called_by(each.key) for each in info.waitpoints)
-        ]
-        found.extend(info for info in asking if info.waitpoints or info.timeout_at_ms is None)
-        cursor = page.next_cursor
-        if cursor is None:
-            break
+    query = SuspensionList(
+        namespace=None if namespace is None else ids.Namespace(namespace),
+        kind=None if kind is None else ids.Kind(kind),
+        cursor=cursor,
+        limit=limits.SUSPENSION_PAGE_MAX,
+    )
+    found, cursor = await read_up_to(limit, client.stores.suspension.list, query, _waiting_for_outside)
     rows = [row for info in found for row in await _rows(client, info)]
     if session.as_json:
         output.document({"approvals": rows, "next_cursor": cursor})
@@ -113,6 +96,17 @@ async def approvals(
     )
     if cursor is not None:
         output.note(f"there may be more: --cursor {cursor}")
+
+
+def _waiting_for_outside(page: SuspensionPage) -> list[SuspensionInfo]:
+    """Leave out waits for called tasks, and sleeping runs."""
+    found = [
+        replace(info, waitpoints=tuple(each for each in info.waitpoints if called_by(each.key) is None))
+        for info in page.suspensions
+        if not info.waitpoints or not all(called_by(each.key) for each in info.waitpoints)
+    ]
+    # Without a waitpoint only an operator helps, or, if there is a limit, time: such a run sleeps.
+    return [info for info in found if info.waitpoints or info.timeout_at_ms is None]
 
 
 async def approve(
@@ -142,23 +136,17 @@ async def reject(
 async def link(
     session: Session,
     execution_id: Id,
-    person: Annotated[str, typer.Option("--for", metavar="NAME", help="The person who decides by it.")],
+    person: Annotated[str, option("--for NAME", "The person who decides by it.")],
     key: Key = None,
-    until: Annotated[
-        str | None,
-        typer.Option("--expires", metavar="TIME", help="For so long, such as 2d.", show_default=False),
-    ] = None,
+    until: Annotated[str | None, option("--expires TIME", "For so long, such as 2d.")] = None,
     revoke: Annotated[
-        bool, typer.Option("--revoke", help="Have links that this person has got open nothing any more.")
+        bool, option("--revoke", "Have links that this person has got open nothing any more.")
     ] = False,
 ) -> None:
     """Print a link to a page where somebody approves or rejects what a run asks, once, without an account."""
-    from flowfabric.cli import output
-    from flowfabric.cli.identify import resolve
     from flowfabric.client.answering import choose
     from flowfabric.client.approving import link_at
     from flowfabric.client.durations import milliseconds
-    from flowfabric.contract.approval_links import LinkRevoke
 
     client = await session.client()
     whole = await resolve(client, execution_id)
@@ -170,34 +158,22 @@ async def link(
         return
     expires_in_ms = milliseconds(until, "--expires") if until else None
     made = await link_at(client.stores, whole, waitpoint, person, expires_in_ms)
-    if session.as_json:
-        output.document(made)
-    else:
-        output.line(made.url)
+    session.show_line(made, made.url)
 
 
 async def signal(
     session: Session,
     execution_id: Id,
-    key: Annotated[str, typer.Argument(metavar="KEY", help="The name that the run waits under.")],
-    name: Annotated[str, typer.Option("--name", metavar="TEXT", help="Of the signal.")] = "",
-    who: Annotated[
-        str,
-        typer.Option("--as", metavar="NAME", help="The sender, where the server's tokens have no names."),
-    ] = "",
-    input_text: Annotated[
-        str, typer.Option("--input", "-i", metavar="JSON", help="JSON, @FILE, or - for standard input.")
-    ] = "null",
+    key: Annotated[str, argument("KEY", "The name that the run waits under.")],
+    name: Annotated[str, option("--name TEXT", "Of the signal.")] = "",
+    who: Annotated[str, option("--as NAME", "The sender, where the server's tokens have no names.")] = "",
+    input_text: Annotated[str, option("--input -i JSON", "JSON, @FILE, or - for standard input.")] = "null",
     idempotency_key: Annotated[
-        str | None, typer.Option(metavar="KEY", help="Sending it again under this key changes nothing.")
+        str | None, option("--idempotency-key KEY", "Sending it again under this key changes nothing.")
     ] = None,
 ) -> None:
     """Send a signal to a run, or a message to its inbox; it is kept if the run does not wait for it yet."""
-    from flowfabric.cli import output
-    from flowfabric.cli.identify import resolve
     from flowfabric.client.answering import said_of, signal as send_by_name
-    from flowfabric.contract.signal import SignalAccepted, SignalSend
-    from flowfabric.telemetry.printable import printable
 
     payload = read_payload(input_text, JSON_TYPE, "--input")
     client = await session.client()
@@ -228,14 +204,7 @@ async def _decide(
     *,
     yes: bool,
 ) -> None:
-    import msgspec
-
-    from flowfabric.cli import output
-    from flowfabric.cli.identify import resolve, short
     from flowfabric.client.answering import choose, decided_before, send
-    from flowfabric.contract.payloads import Payload
-    from flowfabric.contract.signal import SignalAccepted
-    from flowfabric.telemetry.printable import printable
 
     client = await session.client()
     whole = await resolve(client, text)
@@ -266,8 +235,6 @@ async def _decide(
 async def _read_about(
     client: Client, execution_id: ExecutionId, waitpoint: WaitpointInfo
 ) -> tuple[WaitpointInfo, Payload | None]:
-    from flowfabric.contract.suspension import WaitpointRead
-
     command = WaitpointRead(execution_id=execution_id, waitpoint_id=waitpoint.waitpoint_id)
     found = await client.stores.suspension.read_waitpoint(command)
     return found.waitpoint, found.about
@@ -276,24 +243,13 @@ async def _read_about(
 def _tell(
     session: Session, execution_id: ExecutionId, text: str, reply: SignalAccepted | SignalDuplicate
 ) -> None:
-    from flowfabric.cli import output
-    from flowfabric.cli.identify import short
-    from flowfabric.contract.signal import SignalAccepted
-    from flowfabric.telemetry.printable import printable
-
-    if session.as_json:
-        output.document(reply)
-        return
     goes_on = isinstance(reply, SignalAccepted) and reply.resumed
     after = "the run goes on" if goes_on else "the run does not go on by this alone"
-    output.line(printable(f"{short(execution_id)}: {text}; {after}"))
+    session.show_line(reply, printable(f"{short(execution_id)}: {text}; {after}"))
 
 
 async def _rows(client: Client, info: SuspensionInfo) -> list[dict[str, Any]]:
     """Return what a run waits for, one row for each waitpoint."""
-    from flowfabric.contract.conditions import sources_at
-    from flowfabric.contract.errors import ExecutionNotFound, WaitpointNotFound
-
     common = {
         "execution_id": info.execution_id,
         "kind": info.kind,
@@ -331,9 +287,6 @@ async def _rows(client: Client, info: SuspensionInfo) -> list[dict[str, Any]]:
 
 async def _approved(client: Client, info: SuspensionInfo) -> dict[str, list[str]]:
     """Return who has approved so far, by the waitpoints' keys."""
-    from flowfabric.contract.errors import ExecutionNotFound
-    from flowfabric.contract.signal import SignalList
-
     found: dict[str, list[str]] = {}
     if not any(waitpoint.signals for waitpoint in info.waitpoints):
         return found
@@ -350,8 +303,6 @@ async def _approved(client: Client, info: SuspensionInfo) -> dict[str, list[str]
 
 
 def _text(payload: Payload | None) -> str | None:
-    from flowfabric.cli import output
-
     return None if payload is None else output.value_text(payload.data, payload.content_type)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import typer
 
 from flowfabric.cli.command import Session, connected
+from flowfabric.contract.errors import Misuse
 
 
 def add(app: typer.Typer, panel: str) -> None:
@@ -18,8 +19,6 @@ async def mcp(session: Session) -> None:
     It speaks the Model Context Protocol, and the assistant's program starts it. There are only the tools that the token
     allows: `flowfabric token new` makes one for it.
     """
-    from flowfabric.contract.errors import Misuse
-
     try:
         from flowfabric.mcp.serving import serve
     except ModuleNotFoundError as error:

@@ -1,16 +1,19 @@
-"""`flowfabric audit`: who changed what."""
+"""`flowfabric audit`: the log of changes made through a server."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+import time
+from typing import Annotated
 
 import typer
 
+from flowfabric.cli import output
 from flowfabric.cli.command import Session, connected
-from flowfabric.cli.listing import LIMIT_DEFAULT, Limit
-
-if TYPE_CHECKING:
-    from flowfabric.contract.audit import AuditEntry
+from flowfabric.cli.listing import LIMIT_DEFAULT
+from flowfabric.cli.options import Limit, option
+from flowfabric.contract import limits
+from flowfabric.contract.audit import AuditList
+from flowfabric.contract.paging import read_up_to
 
 Text = str | None
 
@@ -22,56 +25,23 @@ def add(app: typer.Typer, panel: str) -> None:
 
 async def audit(
     session: Session,
-    actor: Annotated[
-        Text,
-        typer.Option("--by", metavar="NAME", help="The name of the token or person.", show_default=False),
-    ] = None,
-    operation: Annotated[
-        Text,
-        typer.Option(
-            "--operation", metavar="NAME", help="Such as lane.set_state, lane or login.", show_default=False
-        ),
-    ] = None,
-    contains: Annotated[
-        Text,
-        typer.Option(
-            "--about", metavar="TEXT", help="Such as the id of a run, or a queue.", show_default=False
-        ),
-    ] = None,
-    since: Annotated[
-        Text, typer.Option("--since", metavar="TIME", help="How far back, such as 7d.", show_default=False)
-    ] = None,
+    actor: Annotated[Text, option("--by NAME", "The name of the token or person.")] = None,
+    operation: Annotated[Text, option("--operation NAME", "Such as lane.set_state, lane or login.")] = None,
+    contains: Annotated[Text, option("--about TEXT", "Such as the id of a run, or a queue.")] = None,
+    since: Annotated[Text, option("--since TIME", "How far back, such as 7d.")] = None,
     limit: Limit = LIMIT_DEFAULT,
 ) -> None:
     """Show the changes made through a server, newest first. With --json: one line for each, for other programs."""
-    import time
-
-    from flowfabric.cli import output
     from flowfabric.client.durations import milliseconds
-    from flowfabric.contract import limits
-    from flowfabric.contract.audit import AuditList
 
     from_ms = time.time_ns() // 1_000_000 - milliseconds(since, "--since") if since else 0
     client = await session.client()
-    found: list[AuditEntry] = []
-    cursor: str | None = None
-    while len(found) < limit:
-        page = await client.stores.audit.list(
-            AuditList(
-                actor=actor,
-                operation=operation,
-                contains=contains,
-                from_ms=max(0, from_ms),
-                cursor=cursor,
-                limit=min(limit, limits.PAGE_MAX),
-            )
-        )
-        found += page.entries
-        cursor = page.next_cursor
-        if cursor is None:
-            break
+    query = AuditList(
+        actor=actor, operation=operation, contains=contains, from_ms=max(0, from_ms), limit=limits.PAGE_MAX
+    )
+    found, _ = await read_up_to(limit, client.stores.audit.list, query, lambda page: page.entries)
     if session.as_json:
-        for entry in found[:limit]:
+        for entry in found:
             output.document(entry)
         return
     output.table(
@@ -85,7 +55,7 @@ async def audit(
                 " ".join(f"{name}={value}" for name, value in entry.about.items()) or "-",
                 entry.outcome,
             )
-            for entry in found[:limit]
+            for entry in found
         ],
         empty="nothing has been changed through a server",
     )

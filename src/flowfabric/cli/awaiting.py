@@ -5,28 +5,41 @@ A command that waits for work exits with 1 when the work ends without a result.
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import aclosing, nullcontext
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
+import msgspec
 import typer
 
+from flowfabric.cli import output
 from flowfabric.cli.command import Session, connected
+from flowfabric.cli.exits import WorkFailed
+from flowfabric.cli.identify import resolve, short
+from flowfabric.cli.options import Id, Timeout, option
 from flowfabric.cli.progressing import showing_progress
 from flowfabric.cli.reading import JSON_TYPE
+from flowfabric.contract import limits
+from flowfabric.contract.attempt import AttemptReadLog
+from flowfabric.contract.errors import ExecutionNotTerminal, Misuse, Unavailable
+from flowfabric.contract.execution import (
+    ExecutionReadInfo,
+    ExecutionReadResult,
+    ResultCancelled,
+    ResultCompleted,
+    ResultExpired,
+    ResultFailed,
+    ResultSkipped,
+    ResultUnion,
+)
+from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.stream import ATTEMPT_STARTED
 from flowfabric.deadlines import within
 
 if TYPE_CHECKING:
     from flowfabric.client.facade import Client
     from flowfabric.client.run import RunFrame
-    from flowfabric.contract.execution import ResultUnion
-    from flowfabric.contract.ids import ExecutionId
 
-Id = Annotated[str, typer.Argument(metavar="ID", help="May be shortened.")]
-Timeout = Annotated[
-    str | None,
-    typer.Option(
-        "--timeout", metavar="TIME", help="Give up after so long, such as 90s or 5m.", show_default=False
-    ),
-]
 
 ANSWERED_TOO_SOON_S: Final = 0.05
 ANSWER_WITHIN_S: Final = 5.0
@@ -44,24 +57,16 @@ async def tail(
     session: Session,
     execution_id: Id,
     start: Annotated[
-        str | None,
-        typer.Option(
-            "--from",
-            metavar="CURSOR",
-            help="Go on after this frame; --json shows each frame's cursor.",
-            show_default=False,
-        ),
+        str | None, option("--from CURSOR", "Go on after this frame; --json shows each frame's cursor.")
     ] = None,
     no_follow: Annotated[
-        bool, typer.Option("--no-follow", help="Show what there is now and do not wait for more.")
+        bool, option("--no-follow", "Show what there is now and do not wait for more.")
     ] = False,
 ) -> int | None:
     """Show the output of a run and of all that it has called live, over all attempts, until it ends.
 
     Exits with 1 when the work ends without a result.
     """
-    from flowfabric.cli.identify import resolve
-
     client = await session.client()
     whole = await resolve(client, execution_id)
     await follow(session, client, whole, start, waits=not no_follow)
@@ -75,24 +80,14 @@ async def logs(
     execution_id: Id,
     attempt: Annotated[
         int | None,
-        typer.Option(
-            "--attempt",
-            metavar="N",
-            help="The first is 1. Default: the latest of this run and of each task that it has called.",
-            show_default=False,
+        option(
+            "--attempt N",
+            "The first is 1. Default: the latest of this run and of each task that it has called.",
         ),
     ] = None,
-    follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="Go on with new lines until the run ends.")
-    ] = False,
+    follow: Annotated[bool, option("--follow -f", "Go on with new lines until the run ends.")] = False,
 ) -> None:
     """Show what a task, and those that it has called, logged with `ctx.log`, and printed."""
-    from flowfabric.cli import output
-    from flowfabric.cli.identify import resolve, short
-    from flowfabric.contract.attempt import AttemptReadLog
-    from flowfabric.contract.errors import Misuse
-    from flowfabric.contract.execution import ExecutionReadInfo
-
     if follow and attempt is not None:
         raise Misuse(
             "--follow shows new lines, and --attempt those of one attempt", next="leave one of them out"
@@ -119,11 +114,6 @@ async def logs(
 
 async def _show_lines(session: Session, client: Client, execution_id: ExecutionId, *, follow: bool) -> None:
     """Show the lines of a run and of what it has called, and where a new attempt begins."""
-    from contextlib import aclosing
-
-    from flowfabric.cli import output
-    from flowfabric.cli.identify import short
-
     attempts: dict[str, int] = {}
     async with aclosing(client.run(execution_id).log(follow=follow, latest=True)) as lines:
         async for line in lines:
@@ -141,8 +131,6 @@ async def _show_lines(session: Session, client: Client, execution_id: ExecutionI
 
 async def wait(session: Session, execution_id: Id, timeout: Timeout = None) -> int | None:
     """Wait for a run's end and print its result. Exits with 1 when it ends without one."""
-    from flowfabric.cli.identify import resolve
-
     client = await session.client()
     return await finish(session, client, await resolve(client, execution_id), timeout)
 
@@ -159,12 +147,8 @@ async def follow(
     waits: bool = True,
     timeout: str | None = None,
 ) -> None:
-    from contextlib import aclosing, nullcontext
-
-    from flowfabric.cli.identify import short
     from flowfabric.client.durations import milliseconds
     from flowfabric.client.errors import ResultTimeout
-    from flowfabric.contract.errors import Unavailable
 
     limit_s = None if timeout is None else milliseconds(timeout, "--timeout") / 1_000
     last = start
@@ -190,9 +174,6 @@ async def follow(
 
 
 def _show_frame(session: Session, frame: RunFrame) -> None:
-    from flowfabric.cli import output
-    from flowfabric.contract.stream import ATTEMPT_STARTED
-
     if session.as_json:
         output.document(_frame_document(frame))
         return
@@ -208,8 +189,6 @@ def _show_frame(session: Session, frame: RunFrame) -> None:
 
 
 def _frame_document(frame: RunFrame) -> dict[str, Any]:
-    import msgspec
-
     shown: dict[str, Any] = {
         "cursor": frame.cursor,
         "attempt_index": frame.attempt_index,
@@ -233,10 +212,8 @@ async def finish(
     session: Session, client: Client, execution_id: ExecutionId, timeout: str | None, *, quiet: bool = False
 ) -> int:
     """Wait for the end and show it; `quiet` shows only an end without a result."""
-    from flowfabric.cli import output
     from flowfabric.client.failure_cause import MEMBER_FAILED, explained
     from flowfabric.contract import wire
-    from flowfabric.contract.execution import ResultCompleted, ResultFailed
     from flowfabric.contract.operations import OPERATIONS
 
     async with showing_progress(session, client, execution_id):
@@ -257,15 +234,9 @@ async def finish(
 
 async def _end(client: Client, execution_id: ExecutionId, timeout: str | None) -> ResultUnion:
     """Wait for the end, with a time limit also while a server that has answered is away."""
-    import asyncio
-
-    from flowfabric.cli.identify import short
     from flowfabric.client.durations import milliseconds
     from flowfabric.client.errors import ResultTimeout
     from flowfabric.client.merged_results import read_result
-    from flowfabric.contract import limits
-    from flowfabric.contract.errors import ExecutionNotTerminal, Unavailable
-    from flowfabric.contract.execution import ExecutionReadResult
 
     loop = asyncio.get_running_loop()
     until = None if timeout is None else loop.time() + milliseconds(timeout, "--timeout") / 1_000
@@ -303,10 +274,7 @@ async def _end(client: Client, execution_id: ExecutionId, timeout: str | None) -
 
 
 def _as_error(end: ResultUnion) -> Exception:
-    from flowfabric.cli.exits import WorkFailed
-    from flowfabric.cli.identify import short
     from flowfabric.client.errors import TaskCancelled, TaskExpired, TaskFailed, TaskSkipped
-    from flowfabric.contract.execution import ResultCancelled, ResultExpired, ResultFailed, ResultSkipped
 
     name = short(end.execution_id)
     match end:

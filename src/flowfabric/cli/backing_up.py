@@ -6,16 +6,14 @@ import shutil
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from flowfabric.contract.backend import BackupReport
+from flowfabric.cli import target
+from flowfabric.contract.backend import BackupReport
+from flowfabric.contract.errors import Misuse
 
 
 def check_destination(destination: Path) -> None:
     """Refuse a file that exists, or that has no folder to be in. Raises: `Misuse`."""
-    from flowfabric.contract.errors import Misuse
-
     if destination.exists():
         raise Misuse(f"{destination} exists already", next="name a file that does not exist")
     if not destination.parent.is_dir():
@@ -31,7 +29,6 @@ async def back_up(url: str, destination: Path) -> BackupReport:
     """
     from flowfabric import backends
     from flowfabric.backends.urls import POSTGRES, kind_of
-    from flowfabric.cli import target
 
     check_destination(destination)
     await target.require_store(url, may_be_older=True)
@@ -41,7 +38,6 @@ async def back_up(url: str, destination: Path) -> BackupReport:
 
 def postgres_program(name: str) -> str:
     """Return the path of one of Postgres's programs. Raises: `Misuse` when it is not installed."""
-    from flowfabric.contract.errors import Misuse
     from flowfabric.provision.postgres import MAKER, find_binaries
 
     # The PATH may have links to some of the programs only.

@@ -3,36 +3,41 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
-from flowfabric.cli import limiting
+from flowfabric.cli import limiting, output
 from flowfabric.cli.command import Session, connected
 from flowfabric.cli.limiting import Tenant
+from flowfabric.cli.options import argument, option
+from flowfabric.contract.budget import (
+    BudgetById,
+    BudgetChange,
+    BudgetCreate,
+    BudgetDelete,
+    BudgetList,
+    BudgetListUsage,
+    BudgetReset,
+    BudgetStatus,
+)
+from flowfabric.contract.errors import Misuse
+from flowfabric.contract.ids import Namespace
+from flowfabric.contract.limit import OnHardLimit
 
-if TYPE_CHECKING:
-    from flowfabric.contract.budget import BudgetStatus
-    from flowfabric.contract.limit import OnHardLimit
-
-BudgetName = Annotated[str, typer.Argument(metavar="BUDGET", help="The budget's name.")]
+BudgetName = Annotated[str, argument("BUDGET", "The budget's name.")]
 Hard = Annotated[
-    list[str] | None,
-    typer.Option("--hard", metavar="DIMENSION=N", help="A limit that is never passed; may be repeated."),
+    list[str] | None, option("--hard DIMENSION=N", "A limit that is never passed; may be repeated.")
 ]
 Soft = Annotated[
-    list[str] | None,
-    typer.Option("--soft", metavar="DIMENSION=N", help="A limit that stops nothing; passing it is reported."),
+    list[str] | None, option("--soft DIMENSION=N", "A limit that stops nothing; passing it is reported.")
 ]
-Every = Annotated[str, typer.Option("--reset-every", help="Forget all usage so often, such as 1d.")]
+Every = Annotated[str, option("--reset-every", "Forget all usage so often, such as 1d.")]
 At = Annotated[
-    str,
-    typer.Option(
-        "--reset", help="Forget all usage by the clock: @daily, @monthly or cron such as 0 6 * * mon."
-    ),
+    str, option("--reset", "Forget all usage by the clock: @daily, @monthly or cron such as 0 6 * * mon.")
 ]
-Zone = Annotated[str, typer.Option("--timezone", help="The time zone of --reset; UTC unless given.")]
-OnHard = Annotated[str, typer.Option("--on-hard-limit", help="For runs without room: wait, fail or ask.")]
+Zone = Annotated[str, option("--timezone", "The time zone of --reset; UTC unless given.")]
+OnHard = Annotated[str, option("--on-hard-limit", "For runs without room: wait, fail or ask.")]
 
 
 def add(app: typer.Typer, panel: str) -> None:
@@ -53,8 +58,6 @@ def amounts(given: Iterable[str] | None, option: str) -> dict[str, int]:
 
     Raises: `Misuse`.
     """
-    from flowfabric.contract.errors import Misuse
-
     found: dict[str, int] = {}
     for text in given or ():
         dimension, _, number = text.partition("=")
@@ -71,8 +74,6 @@ def _listed(by_dimension: dict[str, int]) -> str:
 
 
 def _rows(status: BudgetStatus) -> list[tuple[str, str]]:
-    from flowfabric.cli import output
-
     reset_at_ms = status.next_reset_at_ms
     return [
         ("budget", status.budget_id),
@@ -90,8 +91,6 @@ def _rows(status: BudgetStatus) -> list[tuple[str, str]]:
 
 
 def _resets(status: BudgetStatus) -> str:
-    from flowfabric.cli import output
-
     if status.resets:
         return f"{status.resets} in {status.timezone or 'UTC'}"
     return (
@@ -108,7 +107,6 @@ def _reset_fields(reset_every: str, reset: str, timezone: str) -> dict[str, Any]
     """
     from flowfabric.client.durations import milliseconds
     from flowfabric.client.limits import reset_fields
-    from flowfabric.contract.errors import Misuse
 
     if reset_every and (reset or timezone):
         raise Misuse("--reset-every follows no clock: give it alone, or --reset with --timezone")
@@ -126,15 +124,12 @@ async def create(
     reset: At = "",
     timezone: Zone = "",
     per: Annotated[
-        str, typer.Option("--per", help="An argument of tasks: each of its values has this for itself.")
+        str, option("--per", "An argument of tasks: each of its values has this for itself.")
     ] = "",
     on_hard_limit: OnHard = "wait",
     namespace: Tenant = "default",
 ) -> None:
     """Define a budget: `flowfabric budget create openai --hard tokens=100000`."""
-    from flowfabric.contract.budget import BudgetCreate
-    from flowfabric.contract.ids import Namespace
-
     command = BudgetCreate(
         budget_id=budget,
         namespace=Namespace(namespace),
@@ -148,8 +143,6 @@ async def create(
 
 
 def _on_hard_limit(text: str) -> OnHardLimit:
-    from flowfabric.contract.errors import Misuse
-
     if text not in ("wait", "fail", "ask"):
         raise Misuse(f"--on-hard-limit is wait, fail or ask, not {text}")
     return text
@@ -161,7 +154,7 @@ async def change(
     hard: Hard = None,
     soft: Soft = None,
     reset_every: Annotated[
-        str, typer.Option("--reset-every", help="Forget all usage so often, such as 1d; 0s: never.")
+        str, option("--reset-every", "Forget all usage so often, such as 1d; 0s: never.")
     ] = "",
     reset: At = "",
     timezone: Zone = "",
@@ -169,9 +162,6 @@ async def change(
     namespace: Tenant = "default",
 ) -> None:
     """Raise or lower limits; runs that wait for them go on at once."""
-    from flowfabric.contract.budget import BudgetChange
-    from flowfabric.contract.ids import Namespace
-
     command = BudgetChange(
         budget_id=budget,
         namespace=Namespace(namespace),
@@ -185,9 +175,6 @@ async def change(
 
 async def describe(session: Session, budget: BudgetName, namespace: Tenant = "default") -> None:
     """Show how much of a budget is used and reserved."""
-    from flowfabric.contract.budget import BudgetById
-    from flowfabric.contract.ids import Namespace
-
     command = BudgetById(budget_id=budget, namespace=Namespace(namespace))
     await limiting.show(session, "budget.describe", command, _rows)
 
@@ -196,29 +183,20 @@ async def reset(
     session: Session,
     budget: BudgetName,
     value: Annotated[
-        str | None, typer.Option("--value", help="Only for this value of what the budget counts per.")
+        str | None, option("--value", "Only for this value of what the budget counts per.")
     ] = None,
     namespace: Tenant = "default",
 ) -> None:
     """Forget what was used."""
-    from flowfabric.contract.budget import BudgetReset
-    from flowfabric.contract.ids import Namespace
-
     command = BudgetReset(budget_id=budget, namespace=Namespace(namespace), value=value)
     await limiting.show(session, "budget.reset", command, _rows)
 
 
 async def list_budgets(session: Session, namespace: Tenant = "default") -> None:
     """List budgets with what is used of them."""
-    from flowfabric.cli import output
-    from flowfabric.contract.budget import BudgetList
-    from flowfabric.contract.ids import Namespace
-
     page = await (await session.client()).stores.budget.list(BudgetList(namespace=Namespace(namespace)))
-    if session.as_json:
-        output.document(page)
-        return
-    output.table(
+    session.show_table(
+        page,
         ("BUDGET", "HARD LIMIT", "USED", "RESERVED", "PER"),
         [
             (each.budget_id, _listed(each.hard), _listed(each.used), _listed(each.reserved), each.per)
@@ -231,25 +209,18 @@ async def list_budgets(session: Session, namespace: Tenant = "default") -> None:
 async def usage(
     session: Session,
     budget: BudgetName,
-    by: Annotated[str, typer.Option("--by", help="run, spender, task, value or time.")] = "run",
+    by: Annotated[str, option("--by", "run, spender, task, value or time.")] = "run",
     namespace: Tenant = "default",
 ) -> None:
     """Show what was spent from a budget in this period, and by which runs."""
-    from flowfabric.cli import output
-    from flowfabric.contract.budget import BudgetListUsage
-    from flowfabric.contract.errors import Misuse
-    from flowfabric.contract.ids import Namespace
-
     by = {"execution": "run", "kind": "task"}.get(by, by)
     if by not in ("run", "spender", "task", "value", "time"):
         raise Misuse(f"--by is run, spender, task, value or time, not {by}")
     field: Any = {"run": "execution", "task": "kind"}.get(by, by)
     command = BudgetListUsage(budget_id=budget, namespace=Namespace(namespace), by=field)
     page = await (await session.client()).stores.budget.list_usage(command)
-    if session.as_json:
-        output.document(page)
-        return
-    output.table(
+    session.show_table(
+        page,
         (by.upper(), "USED", "RESERVED", "LAST"),
         [
             (
@@ -266,8 +237,5 @@ async def usage(
 
 async def delete(session: Session, budget: BudgetName, namespace: Tenant = "default") -> None:
     """Remove a budget; runs that name it wait until it is defined again."""
-    from flowfabric.contract.budget import BudgetDelete
-    from flowfabric.contract.ids import Namespace
-
     command = BudgetDelete(budget_id=budget, namespace=Namespace(namespace))
     await limiting.delete(session, "budget", budget, command)

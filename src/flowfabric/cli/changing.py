@@ -6,12 +6,14 @@ from typing import Annotated
 
 import typer
 
-from flowfabric.cli import many
+from flowfabric.cli import exits, many, output
 from flowfabric.cli.command import Session, connected
+from flowfabric.cli.identify import naming, resolve, short
+from flowfabric.cli.options import argument, option
+from flowfabric.contract.errors import FlowFabricError, Misuse, ReplayUpstreamsFirst
+from flowfabric.contract.execution import ExecutionChangePriority, ExecutionDescribe
 
-Ids = Annotated[
-    list[str] | None, typer.Argument(metavar="[ID]...", help="May be shortened.", show_default=False)
-]
+Ids = Annotated[list[str] | None, argument("[ID]...", "May be shortened.")]
 
 
 def add(app: typer.Typer, panel: str) -> None:
@@ -24,7 +26,7 @@ def add(app: typer.Typer, panel: str) -> None:
 async def cancel(
     session: Session,
     execution_ids: Ids = None,
-    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Kept with the run.")] = "",
+    reason: Annotated[str, option("--reason TEXT", "Kept with the run.")] = "",
     state: many.States = None,
     lane: many.Lane = None,
     kind: many.Kind = None,
@@ -37,10 +39,6 @@ async def cancel(
 
     Name them, or filter by state, queue, task or tag to cancel all that match.
     """
-    from flowfabric.cli import exits, output
-    from flowfabric.cli.identify import naming, resolve, short
-    from flowfabric.contract.errors import FlowFabricError
-
     if not execution_ids:
         fields = {"lane": lane, "kind": kind, "tag": tag, "reason": reason}
         await many.change(session, "cancel", states=state, since=since, dry_run=dry_run, yes=yes, **fields)
@@ -58,20 +56,15 @@ async def cancel(
             output.note(f"{text}:")
             worst = max(worst, exits.report(error, as_json=session.as_json))
             continue
-        if session.as_json:
-            output.document(reply)
-        else:
-            output.line(
-                f"{short(reply.execution_id)}: {'was cancelled before' if reply.already else 'cancelled'}"
-            )
+        session.show_line(
+            reply, f"{short(reply.execution_id)}: {'was cancelled before' if reply.already else 'cancelled'}"
+        )
     return worst
 
 
 async def replay(
     session: Session,
-    execution_id: Annotated[
-        str | None, typer.Argument(metavar="[ID]", help="May be shortened.", show_default=False)
-    ] = None,
+    execution_id: Annotated[str | None, argument("[ID]", "May be shortened.")] = None,
     state: many.States = None,
     lane: many.Lane = None,
     kind: many.Kind = None,
@@ -79,22 +72,12 @@ async def replay(
     since: many.Since = None,
     category: many.Category = None,
     from_step: Annotated[
-        str,
-        typer.Option(
-            "--from",
-            metavar="STEP",
-            help="Do this step or wait again, and what came after it.",
-        ),
+        str, option("--from STEP", "Do this step or wait again, and what came after it.")
     ] = "",
     dry_run: many.DryRun = False,
     yes: many.Yes = False,
 ) -> None:
     """Run finished runs again, under the same id; with filters, all that match and did not succeed."""
-    from flowfabric.cli import output
-    from flowfabric.cli.identify import naming, resolve, short
-    from flowfabric.contract.errors import Misuse, ReplayUpstreamsFirst
-    from flowfabric.contract.execution import ExecutionDescribe
-
     if execution_id is None:
         if from_step:
             raise Misuse("--from names a step of one run", next="name the run, too")
@@ -121,7 +104,7 @@ async def replay(
 
 async def priority(
     session: Session,
-    priority: Annotated[int, typer.Argument(metavar="PRIORITY", help="0 to 9000; higher runs first.")],
+    priority: Annotated[int, argument("PRIORITY", "0 to 9000; higher runs first.")],
     execution_ids: Ids = None,
     state: many.States = None,
     lane: many.Lane = None,
@@ -132,10 +115,6 @@ async def priority(
     yes: many.Yes = False,
 ) -> None:
     """Change the priority of runs that have not ended: name them, or filter to change all that match."""
-    from flowfabric.cli import output
-    from flowfabric.cli.identify import resolve, short
-    from flowfabric.contract.execution import ExecutionChangePriority
-
     if not execution_ids:
         fields = {"lane": lane, "kind": kind, "tag": tag, "priority": priority}
         await many.change(
@@ -146,7 +125,6 @@ async def priority(
     for text in execution_ids:
         command = ExecutionChangePriority(execution_id=await resolve(client, text), priority=priority)
         reply = await client.stores.execution.change_priority(command)
-        if session.as_json:
-            output.document(reply)
-        else:
-            output.line(f"{short(reply.execution_id)}: priority {reply.priority}, was {reply.previous}")
+        session.show_line(
+            reply, f"{short(reply.execution_id)}: priority {reply.priority}, was {reply.previous}"
+        )

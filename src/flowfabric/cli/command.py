@@ -13,6 +13,7 @@ import importlib
 import inspect
 import os
 import sys
+import traceback
 import typing
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
@@ -21,8 +22,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from flowfabric.cli import exits, target
-from flowfabric.contract.errors import FlowFabricError
+from flowfabric.cli import exits, output, target
+from flowfabric.cli.options import option
+from flowfabric.contract.errors import FlowFabricError, Misuse, Unavailable
 
 if TYPE_CHECKING:
     from flowfabric.client.facade import Client
@@ -32,66 +34,49 @@ COMMON_PANEL: Final = "In common"
 CERTIFICATES_VARIABLE: Final = "SSL_CERT_FILE"
 
 QUIET_S: Final = 1.0
-"""So long a command waits for a server without a word."""
+"""How long a command waits for a server before it shows a note."""
 
-CONNECTION_OPTIONS: Final[dict[str, tuple[Any, Any]]] = {
-    "server": (
-        Annotated[
-            str | None,
-            typer.Option(
-                "--server", metavar="URL", help="A server, such as http://127.0.0.1:9090. "
-                "Default: FLOWFABRIC_URL, else the `dev` that runs here, else that address.",
-                rich_help_panel=CONNECTION_PANEL, show_default=False,
-            ),
-        ],
-        None,
-    ),
-    "store": (
-        Annotated[
-            str | None,
-            typer.Option(
-                "--store", metavar="URL", help="A store opened directly, such as sqlite:///work.db or "
-                "valkey://host:6379/0; one with a password is better in FLOWFABRIC_URL, which `ps` does not show.",
-                rich_help_panel=CONNECTION_PANEL, show_default=False,
-            ),
-        ],
-        None,
-    ),
-    "token": (
-        Annotated[
-            str | None,
-            typer.Option(
-                "--token", metavar="TOKEN", help="The server's token; better in FLOWFABRIC_TOKEN, which `ps` does "
-                "not show.", rich_help_panel=CONNECTION_PANEL, show_default=False,
-            ),
-        ],
-        None,
-    ),
-}  # fmt: skip
+Parameter = tuple[str, Any, Any]
+"""Name, annotation and default; a default of `inspect.Parameter.empty` makes it required."""
 
-COMMON_OPTIONS: Final[dict[str, tuple[Any, Any]]] = {
-    "as_json": (
-        Annotated[
-            bool,
-            typer.Option("--json", help="Write JSON for scripts.", rich_help_panel=COMMON_PANEL),
-        ],
-        False,
+
+def _connection_option(name: str, value: str, about: str) -> Parameter:
+    declared = option(f"--{name} {value}", about, rich_help_panel=CONNECTION_PANEL)
+    return name, Annotated[str | None, declared], None
+
+
+def _common_switch(name: str, flag: str, about: str) -> Parameter:
+    return name, Annotated[bool, option(flag, about, rich_help_panel=COMMON_PANEL)], False
+
+
+CONNECTION_OPTIONS: Final = (
+    _connection_option(
+        "server",
+        "URL",
+        "A server, such as http://127.0.0.1:9090. "
+        "Default: FLOWFABRIC_URL, else the `dev` that runs here, else that address.",
     ),
-    "debug": (
-        Annotated[
-            bool,
-            typer.Option(
-                "--debug", help="Show where in the program an error arose.", rich_help_panel=COMMON_PANEL
-            ),
-        ],
-        False,
+    _connection_option(
+        "store",
+        "URL",
+        "A store opened directly, such as sqlite:///work.db or "
+        "valkey://host:6379/0; one with a password is better in FLOWFABRIC_URL, which `ps` does not show.",
     ),
-}
+    _connection_option(
+        "token", "TOKEN", "The server's token; better in FLOWFABRIC_TOKEN, which `ps` does not show."
+    ),
+)
+COMMON_OPTIONS: Final = (
+    _common_switch("as_json", "--json", "Write JSON for scripts."),
+    _common_switch("debug", "--debug", "Show where in the program an error arose."),
+)
+SHARED: Final = frozenset(name for name, _, _ in (*CONNECTION_OPTIONS, *COMMON_OPTIONS))
+"""The options that become fields of a `Session`."""
 
 
 @dataclass(kw_only=True)
 class Session:
-    """What one run of a command has: its common options and, on demand, a connection."""
+    """One invocation of a command: its common options and, on demand, a connection."""
 
     server: str | None = None
     store: str | None = None
@@ -106,11 +91,11 @@ class Session:
     def __post_init__(self) -> None:
         self._stack: AsyncExitStack = AsyncExitStack()
         self._client: Client | None = None
-        self._said: str = ""
+        self._last_reason: str = ""
 
     @property
     def target(self) -> target.Target:
-        """What the command is to connect to."""
+        """The server or store to connect to."""
         return target.choose(server=self.server, store=self.store, token=self.token)
 
     async def client(self, *, creates: bool = False) -> Client:
@@ -126,18 +111,32 @@ class Session:
             self._client = await self._stack.enter_async_context(connect(chosen.url, token=chosen.token))
             if chosen.is_server and not self.as_json:
                 stores: Any = self._client.stores
-                stores.on_resend = self._say_why
+                stores.on_resend = self._note_resend
         return self._client
 
-    def _say_why(self, error: FlowFabricError, waited_s: float) -> None:
-        """Say what a call waits for, once for each reason, when it has waited for a moment."""
-        from flowfabric.cli import output
-
+    def _note_resend(self, error: FlowFabricError, waited_s: float) -> None:
+        """Show why a call is repeated, once for each reason, after it has waited for a moment."""
         if waited_s < QUIET_S:
-            self._said = ""
-        elif error.message != self._said:
-            self._said = error.message
+            self._last_reason = ""
+        elif error.message != self._last_reason:
+            self._last_reason = error.message
             output.note(f"trying again: {error.message}")
+
+    def show_line(self, document: Any, text: str) -> None:
+        """Write a result: the document with --json, otherwise one line."""
+        if self.as_json:
+            output.document(document)
+        else:
+            output.line(text)
+
+    def show_table(
+        self, document: Any, columns: Sequence[str], rows: Sequence[Sequence[str]], *, empty: str
+    ) -> None:
+        """Write a result: the document with --json, otherwise a table."""
+        if self.as_json:
+            output.document(document)
+        else:
+            output.table(columns, rows, empty=empty)
 
     async def close(self) -> None:
         """Close the connection if there is one."""
@@ -169,7 +168,7 @@ def connected(body: Body, *, stays: bool = False) -> Callable[..., None]:
 
     The coroutine returns the exit status, or None for 0. A command that `stays` runs on the faster event loop.
     """
-    return _command(body, {**CONNECTION_OPTIONS, **COMMON_OPTIONS}, stays=stays)
+    return _command(body, (*CONNECTION_OPTIONS, *COMMON_OPTIONS), stays=stays)
 
 
 def plain(body: Body, *, stays: bool = False) -> Callable[..., None]:
@@ -177,19 +176,14 @@ def plain(body: Body, *, stays: bool = False) -> Callable[..., None]:
     return _command(body, COMMON_OPTIONS, stays=stays)
 
 
-def _command(body: Body, options: dict[str, tuple[Any, Any]], *, stays: bool) -> Callable[..., None]:
+def _command(body: Body, shared: Sequence[Parameter], *, stays: bool) -> Callable[..., None]:
     hints = typing.get_type_hints(body, include_extras=True)
     own = list(inspect.signature(body).parameters.values())[1:]
-    names = [parameter.name for parameter in own]
-    given: Sequence[tuple[str, Any, Any]] = [
-        *((parameter.name, hints[parameter.name], parameter.default) for parameter in own),
-        *((name, annotation, default) for name, (annotation, default) in options.items()),
-    ]
     return make(
         body.__name__,
         inspect.getdoc(body) or "",
-        given,
-        lambda session, arguments: body(session, **{name: arguments[name] for name in names}),
+        [*((each.name, hints[each.name], each.default) for each in own), *shared],
+        lambda session, arguments: body(session, **{each.name: arguments[each.name] for each in own}),
         stays=stays,
     )
 
@@ -197,23 +191,16 @@ def _command(body: Body, options: dict[str, tuple[Any, Any]], *, stays: bool) ->
 def make(
     name: str,
     doc: str,
-    parameters: Sequence[tuple[str, Any, Any]],
+    parameters: Sequence[Parameter],
     body: Callable[[Session, dict[str, Any]], Awaitable[int | None]],
     *,
     stays: bool = False,
 ) -> Callable[..., None]:
-    """Make a command function with these (name, annotation, default) parameters; a default of `empty` is required."""
+    """Make a command function with these parameters."""
 
     def command(context: typer.Context, **arguments: Any) -> None:
-        session = Session(
-            command=context.command_path,
-            surplus=tuple(context.args),
-            **{
-                name: arguments[name]
-                for name in ("server", "store", "token", "as_json", "debug")
-                if name in arguments
-            },
-        )
+        shared = {name: arguments[name] for name in SHARED & arguments.keys()}
+        session = Session(command=context.command_path, surplus=tuple(context.args), **shared)
         raise typer.Exit(conduct(session, functools.partial(body, session, arguments), stays=stays))
 
     function: Any = command
@@ -244,21 +231,17 @@ def conduct(session: Session, body: Callable[[], Awaitable[int | None]], *, stay
     try:
         with asyncio.Runner(loop_factory=_fast_loop() if stays else None) as runner:
             status = runner.run(run())
-    except FlowFabricError as error:
-        if session.debug:
-            _show_trace()
-        return exits.report(error, as_json=session.as_json, command=session.command)
-    except (KeyboardInterrupt, BrokenPipeError):
+    except BrokenPipeError:
         raise
     except Exception as error:
         if session.debug:
-            _show_trace()
-        return exits.report(_unexpected(error), as_json=session.as_json, command=session.command)
+            traceback.print_exc(file=sys.stderr)
+        return exits.report(_as_ours(error), as_json=session.as_json, command=session.command)
     return status or exits.Exit.DONE
 
 
 def _fast_loop() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    """Return what makes uvloop's event loop, where it is installed."""
+    """Return the factory of uvloop's event loop, where it is installed."""
     try:
         from uvloop import new_event_loop
     except ImportError:
@@ -266,21 +249,13 @@ def _fast_loop() -> Callable[[], asyncio.AbstractEventLoop] | None:
     return new_event_loop
 
 
-def _unexpected(error: Exception) -> FlowFabricError:
+def _as_ours(error: Exception) -> FlowFabricError:
+    if isinstance(error, FlowFabricError):
+        return error
     if isinstance(error, OSError) and error.filename:
-        from flowfabric.contract.errors import Misuse
-
         return Misuse(f"{error.filename}: {error.strerror}", next="check the path and its permissions")
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EIO):
-        from flowfabric.contract.errors import Unavailable
-
         return Unavailable(
             f"cannot write: {error.strerror}", next="make room where the output goes, or send it elsewhere"
         )
     return FlowFabricError(f"{type(error).__name__}: {error}")
-
-
-def _show_trace() -> None:
-    import traceback
-
-    traceback.print_exc(file=sys.stderr)

@@ -3,20 +3,35 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING
 
+import msgspec
 import typer
 
+from flowfabric.cli import output
 from flowfabric.cli.command import Session, connected
+from flowfabric.cli.identify import resolve, short
+from flowfabric.cli.options import Id
+from flowfabric.cli.suspended import with_steps
+from flowfabric.contract.attempt import AttemptInfo, AttemptList
+from flowfabric.contract.execution import (
+    Blocker,
+    ExecutionDescribe,
+    ExecutionReadContext,
+    ExecutionReadResult,
+    ExecutionSnapshot,
+    ResultCompleted,
+    Waiting,
+)
+from flowfabric.contract.ids import DEFAULT_NAMESPACE
+from flowfabric.contract.limit import Held
+from flowfabric.contract.merged import parts_in
+from flowfabric.contract.payloads import Payload
+from flowfabric.contract.relations import FLOW_LANE
+from flowfabric.contract.states import FailureClass, PublicState
 
 if TYPE_CHECKING:
     from flowfabric.client.facade import Client
-    from flowfabric.contract.attempt import AttemptInfo
-    from flowfabric.contract.execution import Blocker, ExecutionSnapshot, Waiting
-    from flowfabric.contract.limit import Held
-    from flowfabric.contract.payloads import Payload
-
-Id = Annotated[str, typer.Argument(metavar="ID", help="May be shortened.")]
 
 
 def add(app: typer.Typer, panel: str) -> None:
@@ -26,14 +41,8 @@ def add(app: typer.Typer, panel: str) -> None:
 
 async def describe(session: Session, execution_id: Id) -> None:
     """Show everything about one run, and why it is not running if it is not."""
-    from flowfabric.cli import output
     from flowfabric.cli.flow_lines import show
     from flowfabric.cli.flow_tree import Members
-    from flowfabric.cli.identify import resolve, short
-    from flowfabric.cli.suspended import with_steps
-    from flowfabric.contract.attempt import AttemptList
-    from flowfabric.contract.execution import ExecutionDescribe
-    from flowfabric.contract.relations import FLOW_LANE
 
     client = await session.client()
     whole = await resolve(client, execution_id)
@@ -62,11 +71,6 @@ async def describe(session: Session, execution_id: Id) -> None:
 
 async def _payloads(client: Client, snapshot: ExecutionSnapshot) -> list[tuple[str, str]]:
     """Return the input and the result, each shortened if it is long, with the command that shows all of it."""
-    from flowfabric.cli.identify import short
-    from flowfabric.contract.execution import ExecutionReadContext, ExecutionReadResult, ResultCompleted
-    from flowfabric.contract.relations import FLOW_LANE
-    from flowfabric.contract.states import PublicState
-
     name = short(snapshot.execution_id)
     reading = ExecutionReadContext(execution_id=snapshot.execution_id, in_parts=True)
     found: list[tuple[str, str]] = []
@@ -86,9 +90,6 @@ async def _payloads(client: Client, snapshot: ExecutionSnapshot) -> list[tuple[s
 
 def _excerpt(payload: Payload, whole: str) -> str:
     """Show a payload in a few lines, or say how many results of others it is made of."""
-    from flowfabric.cli import output
-    from flowfabric.contract.merged import parts_in
-
     merged = parts_in(payload)
     if merged is not None:
         return (
@@ -99,7 +100,6 @@ def _excerpt(payload: Payload, whole: str) -> str:
 
 def _traceback(snapshot: ExecutionSnapshot, attempts: tuple[AttemptInfo, ...]) -> str:
     """Return the traceback of the latest failure, or say where it is when the worker did not report it."""
-    from flowfabric.contract.states import FailureClass, PublicState
     from flowfabric.worker.errors import PAYLOAD_DECODE_ERROR, RESULT_ENCODE_ERROR
 
     if snapshot.public_state is PublicState.COMPLETED:
@@ -121,9 +121,6 @@ def _traceback(snapshot: ExecutionSnapshot, attempts: tuple[AttemptInfo, ...]) -
 def _facts(
     snapshot: ExecutionSnapshot, *, traceback: str, payloads: list[tuple[str, str]]
 ) -> list[tuple[str, str]]:
-    from flowfabric.cli import output
-    from flowfabric.contract.relations import FLOW_LANE
-
     now_ms = time.time_ns() // 1_000_000
     vector = snapshot.state_vector
     is_flow = snapshot.lane == FLOW_LANE
@@ -163,8 +160,6 @@ def _facts(
 
 def _undone(snapshot: ExecutionSnapshot) -> str:
     """Say how far it is undone what a run did that has failed, and what helps."""
-    from flowfabric.cli.identify import short
-
     undoing = snapshot.undoing
     if undoing is None:
         return ""
@@ -182,9 +177,6 @@ def _turns(snapshot: ExecutionSnapshot) -> str:
 
 
 def _why(snapshot: ExecutionSnapshot, now_ms: int) -> list[tuple[str, str]]:
-    from flowfabric.cli import output
-    from flowfabric.contract.ids import DEFAULT_NAMESPACE
-
     waiting = snapshot.waiting
     if waiting is None:
         return []
@@ -215,8 +207,6 @@ def _why(snapshot: ExecutionSnapshot, now_ms: int) -> list[tuple[str, str]]:
 
 def _for_blocker(blocker: Blocker) -> str:
     """Return what helps a run that others keep waiting."""
-    from flowfabric.cli.identify import short
-
     match blocker.reason:
         case "no_capable_worker":
             return f"start {blocker.message.removeprefix('for ')}"
@@ -266,8 +256,6 @@ def _cancelled(snapshot: ExecutionSnapshot) -> str:
 
 
 def _progress(snapshot: ExecutionSnapshot, now_ms: int) -> str:
-    from flowfabric.cli import output
-
     progress = snapshot.progress
     if progress is None:
         return ""
@@ -275,14 +263,10 @@ def _progress(snapshot: ExecutionSnapshot, now_ms: int) -> str:
 
 
 def _at(ms: int | None, now_ms: int) -> str:
-    from flowfabric.cli import output
-
     return "" if ms is None else f"{output.instant(ms)}  ({output.ago(ms, now_ms)})"
 
 
 def _holder(snapshot: ExecutionSnapshot, now_ms: int) -> str:
-    from flowfabric.cli import output
-
     lease = snapshot.current_lease
     if lease is None:
         return ""
@@ -297,15 +281,11 @@ def _counts(snapshot: ExecutionSnapshot) -> str:
 
 
 def _policy(snapshot: ExecutionSnapshot) -> str:
-    import msgspec
-
     text = msgspec.json.encode(snapshot.policy).decode()
     return "" if text == "{}" else text
 
 
 def _show_attempts(attempts: tuple[AttemptInfo, ...]) -> None:
-    from flowfabric.cli import output
-
     output.table(
         ("ATTEMPT", "TYPE", "STATE", "STARTED", "TOOK", "WORKER", "FAILURE"),
         [

@@ -9,13 +9,13 @@ import re
 import time
 from collections.abc import MutableMapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from flowfabric.cli import output
 from flowfabric.cli.identify import short
-
-if TYPE_CHECKING:
-    from flowfabric.contract.backend import Backend
+from flowfabric.contract import limits
+from flowfabric.contract.backend import Backend
+from flowfabric.contract.change import ChangeName, ChangeRead
 
 AT_ONCE_MAX: Final = 20
 """So many submitted runs have a line each; of more at once there is the number."""
@@ -78,9 +78,6 @@ def _place_in(traceback: str) -> str:
 
 async def follow_submitted(backend: Backend) -> None:
     """Print what is submitted, until it is cancelled."""
-    from flowfabric.contract import limits
-    from flowfabric.contract.change import ChangeName, ChangeRead
-
     cursor: str | None = None
     while True:
         command = ChangeRead(after=cursor, names=(ChangeName.CREATED,), wait_ms=limits.WAIT_MAX_MS)

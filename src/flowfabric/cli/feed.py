@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
+from flowfabric.cli import output
 from flowfabric.cli.command import Session, connected
+from flowfabric.cli.identify import short
 from flowfabric.cli.listing import Kind, Lane, NamespaceName, Tag
-
-if TYPE_CHECKING:
-    from flowfabric.contract.change import Change
+from flowfabric.cli.options import option
+from flowfabric.cli.output import printable
+from flowfabric.contract import ids, limits
+from flowfabric.contract.change import Change, ChangeName, ChangeRead
+from flowfabric.contract.errors import Misuse
+from flowfabric.contract.execution_lists import is_between
+from flowfabric.contract.relations import called_by
 
 
 def add(app: typer.Typer, panel: str) -> None:
@@ -26,22 +32,16 @@ async def watch(
     namespace: NamespaceName = None,
     names: Annotated[
         list[str] | None,
-        typer.Option("--only", metavar="NAME", help="created, leased, lost, changed, signalled, soft_limit, completed, "
-                     "failed, cancelled, expired or skipped; may be repeated.", show_default=False),
+        option(
+            "--only NAME",
+            "created, leased, lost, changed, signalled, soft_limit, completed, "
+            "failed, cancelled, expired or skipped; may be repeated.",
+        ),
     ] = None,
-    after: Annotated[
-        str | None,
-        typer.Option("--after", metavar="CURSOR", help="Go on where an earlier watch ended.", show_default=False),
-    ] = None,
-) -> None:  # fmt: skip
+    after: Annotated[str | None, option("--after CURSOR", "Go on where an earlier watch ended.")] = None,
+) -> None:
     """Show changes of runs as they happen, until Ctrl-C."""
-    from flowfabric.cli import output
-    from flowfabric.cli.identify import short
     from flowfabric.client.changes import Changes
-    from flowfabric.contract import ids, limits
-    from flowfabric.contract.change import ChangeName, ChangeRead
-    from flowfabric.contract.errors import Misuse
-    from flowfabric.contract.execution_lists import is_between
 
     try:
         wanted = tuple(map(ChangeName, names or ()))
@@ -75,9 +75,6 @@ async def watch(
 
 def about(change: Change) -> str:
     """Say in one line what a change is about, beside the run's id."""
-    from flowfabric.cli.output import printable
-    from flowfabric.contract.relations import called_by
-
     execution, signal = change.execution, change.signal
     parts: list[str] = []
     if execution is not None:

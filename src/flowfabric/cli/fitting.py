@@ -6,13 +6,21 @@ more, so nothing is said of what is in them; their schemas have a title for each
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, cast
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+import msgspec
 
+from flowfabric.cli.known import suggest
+from flowfabric.cli.tasks import type_word, written
+from flowfabric.contract import ids
+from flowfabric.contract.errors import Misuse, Refused
+from flowfabric.contract.ids import clip
+from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
+from flowfabric.contract.worker import TaskRead
+
+if TYPE_CHECKING:
     from flowfabric.client.facade import Client
-    from flowfabric.contract.payloads import Payload
 
 _KINDS: Final[Mapping[str, tuple[type, ...]]] = {
     "string": (str,),
@@ -30,13 +38,6 @@ async def check_fits(client: Client, namespace: str, kind: str, payload: Payload
 
     Raises: `Misuse` naming the argument.
     """
-    import msgspec
-
-    from flowfabric.contract import ids
-    from flowfabric.contract.errors import Misuse, Refused
-    from flowfabric.contract.payloads import JSON_CONTENT_TYPE
-    from flowfabric.contract.worker import TaskRead
-
     if payload.content_type != JSON_CONTENT_TYPE:
         return
     command = TaskRead(namespace=ids.Namespace(namespace), kind=ids.Kind(kind))
@@ -108,8 +109,6 @@ def _parts(value: Any, schema: dict[str, Any], where: str) -> Iterator[tuple[str
 
 
 def _names(value: dict[str, Any], schema: dict[str, Any], where: str) -> str | None:
-    from flowfabric.cli.known import suggest
-
     known = schema.get("properties", {})
     inside = f" in {where}" if where else ""
     if schema.get("additionalProperties") is False:
@@ -122,7 +121,4 @@ def _names(value: dict[str, Any], schema: dict[str, Any], where: str) -> str | N
 
 
 def _told(value: Any, schema: dict[str, Any], types: dict[str, Any], where: str) -> str:
-    from flowfabric.cli.tasks import type_word, written
-    from flowfabric.contract.ids import clip
-
     return f"{where or 'it'} is {clip(written(value))}, and should be {type_word(schema, types)}"

@@ -11,13 +11,13 @@ from flowfabric.cli import output
 from flowfabric.cli.flow_tree import ENDED, ENDED_BADLY, Members, Row, in_words, label_of, state_of
 from flowfabric.cli.identify import short
 from flowfabric.client.failure_cause import name_of
+from flowfabric.contract.flow import MemberInfo
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.states import PublicState
 
 if TYPE_CHECKING:
     from rich.text import Text
 
-    from flowfabric.contract.flow import MemberInfo
 
 LABEL_MAX: Final = 40
 """Longer names are cut."""

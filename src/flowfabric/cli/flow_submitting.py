@@ -2,62 +2,49 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from pathlib import Path
+from typing import Annotated
 
-import typer
+import msgspec
 
-from flowfabric.cli.awaiting import Timeout
+from flowfabric.cli import known, output
 from flowfabric.cli.command import Session
+from flowfabric.cli.identify import short
+from flowfabric.cli.options import Timeout, Wait, argument, option
 from flowfabric.cli.reading import FILE_MARK, STANDARD_INPUT, read_json
 from flowfabric.cli.submitting import Key, Priority, Tags, read_pairs
+from flowfabric.contract.errors import Misuse, OutcomeUnknown, Refused
+from flowfabric.contract.flow import FlowCreate, FlowDuplicate
+from flowfabric.contract.ids import Namespace
 
-if TYPE_CHECKING:
-    from flowfabric.contract.flow import FlowCreate
-
-NamespaceName = Annotated[
-    str | None,
-    typer.Option("--namespace", metavar="NAME", help="The tenant. Default: default.", show_default=False),
-]
-Watch = Annotated[bool, typer.Option("--watch", help="Show the workflow until it ends, then its result.")]
+NamespaceName = Annotated[str | None, option("--namespace NAME", "The tenant. Default: default.")]
+Watch = Annotated[bool, option("--watch", "Show the workflow until it ends, then its result.")]
 
 
 async def submit(
     session: Session,
     source: Annotated[
         str,
-        typer.Argument(
-            metavar="WORKFLOW",
-            help="A file with the workflow as JSON, - for standard input, or one of an app: app.py:digest.",
+        argument(
+            "WORKFLOW",
+            "A file with the workflow as JSON, - for standard input, or one of an app: app.py:digest.",
         ),
     ],
     input_text: Annotated[
-        str,
-        typer.Option(
-            "--input",
-            "-i",
-            metavar="JSON",
-            help="Arguments of a function that returns a workflow: JSON, @FILE, or -.",
-        ),
+        str, option("--input -i JSON", "Arguments of a function that returns a workflow: JSON, @FILE, or -.")
     ] = "{}",
     key: Key = None,
     priority: Priority = None,
     tags: Tags = None,
     namespace: NamespaceName = None,
     watch: Watch = False,
-    wait: Annotated[bool, typer.Option("--wait", "-w", help="Wait for its end and show its result.")] = False,
+    wait: Wait = False,
     timeout: Timeout = None,
 ) -> int | None:
     """Submit a workflow and print its id. As JSON it is what `POST /v1/flows` takes."""
-    import msgspec
-
-    from flowfabric.cli import known, output
     from flowfabric.cli.flow_watching import finish_flow, watch_flow
-    from flowfabric.cli.identify import short
     from flowfabric.client.durations import milliseconds
     from flowfabric.client.flow_submitting import mint_flow_id
-    from flowfabric.contract.errors import Misuse, OutcomeUnknown
-    from flowfabric.contract.flow import FlowDuplicate
-    from flowfabric.contract.ids import Namespace
 
     if timeout is not None:
         milliseconds(timeout, "--timeout")
@@ -109,10 +96,7 @@ async def submit(
 
 def _read(source: str, input_text: str) -> FlowCreate:
     """Read a workflow from a file or standard input, or import it."""
-    from pathlib import Path
-
     from flowfabric.contract import wire
-    from flowfabric.contract.errors import Misuse, Refused
     from flowfabric.contract.operations import OPERATIONS
 
     path = source.removeprefix(FILE_MARK)

@@ -15,9 +15,10 @@ import msgspec
 
 from flowfabric.client.failure_cause import name_of
 from flowfabric.contract import limits
+from flowfabric.contract.change import Change
 from flowfabric.contract.edge import EdgeList
 from flowfabric.contract.errors import ExecutionNotFound, FlowNotFound
-from flowfabric.contract.execution import ExecutionDescribe
+from flowfabric.contract.execution import ExecutionDescribe, ExecutionInfo
 from flowfabric.contract.flow import FlowDescribe, FlowListMembers, FlowSnapshot, MemberInfo
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.relations import FLOW_LANE, FlowState
@@ -25,8 +26,6 @@ from flowfabric.contract.states import PublicState
 
 if TYPE_CHECKING:
     from flowfabric.client.facade import Client
-    from flowfabric.contract.change import Change
-    from flowfabric.contract.execution import ExecutionInfo
 
 GROUPED_FROM: Final = 5
 """So many parts of one kind are a group, ..."""

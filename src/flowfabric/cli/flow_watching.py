@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.cli import output
 from flowfabric.cli.awaiting import finish
+from flowfabric.cli.command import Session
 from flowfabric.cli.flow_lines import lines, member_line, show, styled
 from flowfabric.cli.flow_tree import ENDED, Tree, in_words
 from flowfabric.cli.identify import short
@@ -20,17 +21,15 @@ from flowfabric.client.changes import Changes
 from flowfabric.client.durations import milliseconds
 from flowfabric.client.errors import ResultTimeout, RunEnded
 from flowfabric.contract import limits
-from flowfabric.contract.change import ChangeRead
+from flowfabric.contract.change import Change, ChangeRead
 from flowfabric.contract.flow import FlowDescribe
+from flowfabric.contract.ids import ExecutionId, Namespace
 from flowfabric.deadlines import within
 
 if TYPE_CHECKING:
     from rich.text import Text
 
-    from flowfabric.cli.command import Session
     from flowfabric.client.facade import Client
-    from flowfabric.contract.change import Change
-    from flowfabric.contract.ids import ExecutionId, Namespace
 
 DRAWN_A_SECOND: Final = 4
 MEMBERS_TOLD: Final = 50

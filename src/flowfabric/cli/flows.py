@@ -2,21 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from flowfabric.cli.awaiting import Timeout
+from flowfabric.cli import output
 from flowfabric.cli.command import Session, connected
 from flowfabric.cli.flow_submitting import NamespaceName, Watch, submit
+from flowfabric.cli.identify import naming, resolve, short
+from flowfabric.cli.mermaid import graph
+from flowfabric.cli.options import Cursor, Limit, Timeout, argument, option
+from flowfabric.contract import ids, limits
+from flowfabric.contract.errors import FlowAlreadyTerminal, FlowNotFound, Misuse
+from flowfabric.contract.execution import ExecutionReadInfo
+from flowfabric.contract.flow import FlowCancel, FlowDescribe, FlowList
+from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.paging import read_up_to
+from flowfabric.contract.relations import CancellationPolicy, FlowState
 
 if TYPE_CHECKING:
     from flowfabric.client.facade import Client
-    from flowfabric.contract.flow import FlowSnapshot
-    from flowfabric.contract.ids import ExecutionId
 
-Id = Annotated[str, typer.Argument(metavar="ID", help="Of the workflow; may be shortened.")]
+Id = Annotated[str, argument("ID", "Of the workflow; may be shortened.")]
 
 
 def add(app: typer.Typer, panel: str) -> None:
@@ -35,39 +44,24 @@ def add(app: typer.Typer, panel: str) -> None:
 
 async def list_flows(
     session: Session,
-    kind: Annotated[
-        str | None, typer.Option("--name", metavar="NAME", help="The workflow's name.", show_default=False)
-    ] = None,
-    tag: Annotated[str | None, typer.Option("--tag", metavar="KEY[=VALUE]", show_default=False)] = None,
+    kind: Annotated[str | None, option("--name NAME", "The workflow's name.")] = None,
+    tag: Annotated[str | None, option("--tag KEY[=VALUE]")] = None,
     namespace: NamespaceName = None,
-    limit: Annotated[int, typer.Option("--limit", "-n", min=1, help="How many to show.")] = 50,
-    cursor: Annotated[
-        str | None,
-        typer.Option("--cursor", metavar="TEXT", help="Go on where a page ended.", show_default=False),
-    ] = None,
+    limit: Limit = 50,
+    cursor: Cursor = None,
 ) -> None:
     """List workflows, newest first."""
-    from flowfabric.cli import output
     from flowfabric.cli.flow_lines import counted
-    from flowfabric.cli.identify import short
-    from flowfabric.contract import ids, limits
-    from flowfabric.contract.flow import FlowList
 
     client = await session.client()
-    found: list[FlowSnapshot] = []
-    while len(found) < limit:
-        query = FlowList(
-            namespace=None if namespace is None else ids.Namespace(namespace),
-            flow_kind=None if kind is None else ids.Kind(kind),
-            tag=tag,
-            cursor=cursor,
-            limit=min(limit - len(found), limits.FLOW_PAGE_MAX),
-        )
-        page = await client.stores.flow.list(query)
-        found += page.flows
-        cursor = page.next_cursor
-        if cursor is None:
-            break
+    query = FlowList(
+        namespace=None if namespace is None else ids.Namespace(namespace),
+        flow_kind=None if kind is None else ids.Kind(kind),
+        tag=tag,
+        cursor=cursor,
+        limit=limits.FLOW_PAGE_MAX,
+    )
+    found, cursor = await read_up_to(limit, client.stores.flow.list, query, lambda page: page.flows)
     if session.as_json:
         output.document({"flows": found, "next_cursor": cursor})
         return
@@ -91,18 +85,12 @@ async def list_flows(
 async def describe(
     session: Session,
     flow_id: Id,
-    mermaid: Annotated[bool, typer.Option("--mermaid", help="Print the graph for Mermaid.")] = False,
-    everything: Annotated[
-        bool, typer.Option("--all", help="Show each member of a large workflow by itself.")
-    ] = False,
+    mermaid: Annotated[bool, option("--mermaid", "Print the graph for Mermaid.")] = False,
+    everything: Annotated[bool, option("--all", "Show each member of a large workflow by itself.")] = False,
 ) -> None:
     """Show a workflow as a tree: what each member does, what it waits for, and why something did not succeed."""
-    from flowfabric.cli import output
     from flowfabric.cli.flow_lines import show
     from flowfabric.cli.flow_tree import Tree, in_words
-    from flowfabric.cli.identify import short
-    from flowfabric.cli.mermaid import graph
-    from flowfabric.contract.relations import FlowState
 
     client = await session.client()
     tree = await Tree.read(client, await _resolve(client, flow_id))
@@ -152,27 +140,18 @@ async def cancel(
     flow_id: Id,
     policy: Annotated[
         str,
-        typer.Option(
-            "--policy",
-            metavar="NAME",
-            help="cancel_all stops members that run; with cancel_pending or cancel_flow_only they may finish.",
+        option(
+            "--policy NAME",
+            "cancel_all stops members that run; with cancel_pending or cancel_flow_only they may finish.",
         ),
     ] = "cancel_all",
-    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Kept with the workflow.")] = "",
-    wait: Annotated[bool, typer.Option("--wait", "-w", help="Wait for members that may finish.")] = False,
+    reason: Annotated[str, option("--reason TEXT", "Kept with the workflow.")] = "",
+    wait: Annotated[bool, option("--wait -w", "Wait for members that may finish.")] = False,
     timeout: Timeout = None,
 ) -> None:
     """Cancel a workflow: from then on no member starts."""
-    import asyncio
-
-    from flowfabric.cli import output
-    from flowfabric.cli.identify import naming, short
     from flowfabric.client.durations import milliseconds
     from flowfabric.client.errors import ResultTimeout
-    from flowfabric.contract import limits
-    from flowfabric.contract.errors import Misuse
-    from flowfabric.contract.flow import FlowCancel
-    from flowfabric.contract.relations import CancellationPolicy
 
     if policy not in [*CancellationPolicy]:
         raise Misuse(f"there is no policy {policy}", next=f"--policy takes {', '.join(CancellationPolicy)}")
@@ -209,13 +188,7 @@ async def cancel(
 
 async def replay(session: Session, flow_id: Id, watch: Watch = False, timeout: Timeout = None) -> int | None:
     """Retry what failed and continue: members that succeeded keep their results."""
-    from flowfabric.cli import output
     from flowfabric.cli.flow_watching import watch_flow
-    from flowfabric.cli.identify import naming, short
-    from flowfabric.contract.errors import FlowAlreadyTerminal, Misuse
-    from flowfabric.contract.execution import ExecutionReadInfo
-    from flowfabric.contract.flow import FlowDescribe
-    from flowfabric.contract.relations import FlowState
 
     if timeout is not None and not watch:
         raise Misuse("--timeout is how long to wait, and nothing is waited for", next="add --watch")
@@ -247,10 +220,6 @@ async def _resolve(client: Client, text: str) -> ExecutionId:
 
     Raises: as `resolve`, and `FlowNotFound` for a run that is none.
     """
-    from flowfabric.cli.identify import resolve, short
-    from flowfabric.contract.errors import FlowNotFound
-    from flowfabric.contract.flow import FlowDescribe
-
     whole = await resolve(client, text)
     try:
         await client.stores.flow.describe(FlowDescribe(flow_id=whole))

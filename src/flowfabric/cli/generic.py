@@ -9,14 +9,19 @@ from __future__ import annotations
 import enum
 import types
 import typing
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
+from functools import partial
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
 import typer
 
+from flowfabric.cli import output
 from flowfabric.cli.command import COMMON_OPTIONS, CONNECTION_OPTIONS, Session, make
+from flowfabric.cli.identify import resolve
+from flowfabric.cli.options import option
 from flowfabric.cli.reading import read_json
+from flowfabric.cli.submitting import read_pairs
 from flowfabric.contract import wire
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.operations import OPERATIONS, Operation, Route
@@ -57,6 +62,9 @@ class Form(enum.Enum):
     JSON = "json"
 
 
+_METAVARS: Final = {Form.NUMBER: "NUMBER", Form.PAIRS: "KEY=VALUE", Form.PAYLOAD: "JSON", Form.JSON: "JSON"}
+
+
 def add(admin: typer.Typer) -> None:
     """Add a group per concept with a command per operation."""
     groups: dict[str, typer.Typer] = {}
@@ -71,30 +79,17 @@ def add(admin: typer.Typer) -> None:
 
 def command_for(operation: Operation) -> Callable[..., None]:
     """Make the command of one operation."""
-    parameters: list[tuple[str, Any, Any]] = []
-    for field in msgspec.structs.fields(operation.command):
-        form, choices = form_of(field.type)
-        parameters.append((field.name, _annotation(field, form, choices), _default(form)))
-    parameters += [
-        (name, annotation, default)
-        for name, (annotation, default) in {**CONNECTION_OPTIONS, **COMMON_OPTIONS}.items()
-    ]
-
-    def body(session: Session, arguments: dict[str, Any]) -> Awaitable[int | None]:
-        return carry_out(operation, session, arguments)
-
+    own = [(field.name, _annotation(field), None) for field in msgspec.structs.fields(operation.command)]
     refusals = ", ".join(kind.code for kind in operation.refuses)
     doc = "\n\n".join(
         part for part in (operation.summary, operation.description, f"Refuses: {refusals}.") if part
     )
-    return make(f"{operation.concept}_{operation.verb}", doc, parameters, body)
+    parameters = [*own, *CONNECTION_OPTIONS, *COMMON_OPTIONS]
+    return make(f"{operation.concept}_{operation.verb}", doc, parameters, partial(carry_out, operation))
 
 
 async def carry_out(operation: Operation, session: Session, arguments: dict[str, Any]) -> None:
     """Build the command, call the operation, write its reply as JSON."""
-    from flowfabric.cli import output
-    from flowfabric.cli.identify import resolve
-
     client = await session.client()
     if arguments.get("execution_id"):
         arguments["execution_id"] = await resolve(client, arguments["execution_id"])
@@ -111,16 +106,13 @@ def build(operation: Operation, arguments: dict[str, Any]) -> Any:
     """
     values: dict[str, Any] = {}
     for field in msgspec.structs.fields(operation.command):
-        given = arguments.get(field.name)
+        text = arguments.get(field.name)
         form, _ = form_of(field.type)
-        if given is None or given in ([], ""):
+        if text is None or text in ([], ""):
             if field.required:
                 raise Misuse(f"{operation.name} needs {_option(field.name)}", next=_help(operation))
             continue
-        if form is Form.PAYLOAD:
-            values[field.name] = msgspec.Raw(read_json(given, _option(field.name)))
-        else:
-            values[field.name] = read(form, given, _option(field.name))
+        values[field.name] = read(form, text, _option(field.name))
     return command_of(operation, _route(operation, values), values)
 
 
@@ -169,25 +161,14 @@ def _members(kind: Any) -> tuple[Any, ...]:
     return (kind,)
 
 
-def _annotation(field: msgspec.structs.FieldInfo, form: Form, choices: tuple[str, ...]) -> Any:
-    metavar = {
-        Form.TEXT: "|".join(choices) if 0 < len(choices) <= 6 else "TEXT",
-        Form.NUMBER: "NUMBER",
-        Form.LIST: "TEXT",
-        Form.PAIRS: "KEY=VALUE",
-        Form.PAYLOAD: "JSON",
-        Form.JSON: "JSON",
-    }.get(form)
-    text = _help_text(field, form, choices)
+def _annotation(field: msgspec.structs.FieldInfo) -> Any:
+    form, choices = form_of(field.type)
+    name, about = _option(field.name), _help_text(field, form, choices)
     if form is Form.SWITCH:
-        return Annotated[
-            bool | None,
-            typer.Option(
-                _option(field.name) + "/--no-" + field.name.replace("_", "-"), help=text, show_default=False
-            ),
-        ]
+        return Annotated[bool | None, option(f"{name}/--no-{name[2:]}", about)]
+    metavar = "|".join(choices) if 0 < len(choices) <= 6 else _METAVARS.get(form, "TEXT")
     kind = list[str] | None if form in (Form.LIST, Form.PAIRS) else str | None
-    return Annotated[kind, typer.Option(_option(field.name), help=text, metavar=metavar, show_default=False)]
+    return Annotated[kind, option(f"{name} {metavar}", about)]
 
 
 def _help_text(field: msgspec.structs.FieldInfo, form: Form, choices: tuple[str, ...]) -> str:
@@ -209,10 +190,6 @@ def _help_text(field: msgspec.structs.FieldInfo, form: Form, choices: tuple[str,
     return " ".join(parts)
 
 
-def _default(form: Form) -> Any:
-    return None
-
-
 def _option(name: str) -> str:
     return "--" + name.replace("_", "-")
 
@@ -221,21 +198,19 @@ def _help(operation: Operation) -> str:
     return f"flowfabric admin {operation.concept} {operation.verb.replace('_', '-')} --help"
 
 
-def read(form: Form, given: Any, option: str) -> Any:
-    """Turn what was given for an option into the JSON value of its field.
+def read(form: Form, text: Any, flag: str) -> Any:
+    """Turn the text of an option into the JSON value of its field.
 
     Raises: `Misuse` when it does not read as such.
     """
-    from flowfabric.cli.submitting import read_pairs
-
     match form:
         case Form.TEXT | Form.SWITCH | Form.LIST:
-            return given
+            return text
         case Form.PAIRS:
-            return read_pairs(given, option)
+            return read_pairs(text, flag)
         case Form.NUMBER:
-            return msgspec.json.decode(read_json(given, option, example="5"))
+            return msgspec.json.decode(read_json(text, flag, example="5"))
         case Form.JSON:
-            return msgspec.json.decode(read_json(given, option))
+            return msgspec.json.decode(read_json(text, flag))
         case Form.PAYLOAD:
-            raise AssertionError("payloads are read by themselves")
+            return msgspec.Raw(read_json(text, flag))

@@ -6,8 +6,9 @@ import re
 from collections.abc import Generator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
+from urllib.parse import unquote
 
-from flowfabric.contract.errors import ExecutionNotFound, Misuse
+from flowfabric.contract.errors import ExecutionNotFound, Misuse, Refused
 
 if TYPE_CHECKING:
     from flowfabric.client.facade import Client
@@ -33,8 +34,6 @@ async def resolve(client: Client, text: str) -> ExecutionId:
 
     Raises: `Misuse` when it is no such text or several begin so; `ExecutionNotFound` when none does.
     """
-    from urllib.parse import unquote
-
     from flowfabric.contract.ids import ExecutionId, parse_execution_id, with_braces
 
     text = with_braces(unquote(text.strip()))
@@ -79,8 +78,6 @@ async def _beginning_with(client: Client, prefix: str) -> list[ExecutionInfo]:
 @contextmanager
 def naming(execution_id: str) -> Generator[None]:
     """Have refusals name the run, so that what helps can be typed as it is shown."""
-    from flowfabric.contract.errors import Refused
-
     try:
         yield
     except Refused as error:

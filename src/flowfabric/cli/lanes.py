@@ -6,16 +6,21 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from flowfabric.cli import known, output
 from flowfabric.cli.command import Session, connected
+from flowfabric.cli.options import argument, option
 from flowfabric.cli.quotas import limit_lane
 from flowfabric.contract.errors import Refused
+from flowfabric.contract.ids import Lane
+from flowfabric.contract.lane import LaneList, LaneSetState
+from flowfabric.contract.paging import pages
+from flowfabric.contract.states import LaneState
 
 if TYPE_CHECKING:
     from flowfabric.client.facade import Client
-    from flowfabric.contract.states import LaneState
 
-LaneName = Annotated[str, typer.Argument(metavar="QUEUE", help="The queue's name.")]
-New = Annotated[bool, typer.Option("--new", help="Also a queue that nobody has used yet.")]
+LaneName = Annotated[str, argument("QUEUE", "The queue's name.")]
+New = Annotated[bool, option("--new", "Also a queue that nobody has used yet.")]
 
 
 class LaneNotUsed(Refused):
@@ -38,22 +43,10 @@ def add(app: typer.Typer, panel: str) -> None:
 
 async def lane_list(session: Session) -> None:
     """List the queues and their states."""
-    from flowfabric.cli import output
-    from flowfabric.contract.lane import LaneInfo, LaneList
-
     client = await session.client()
-    found: list[LaneInfo] = []
-    cursor: str | None = None
-    while True:
-        page = await client.stores.lane.list(LaneList(cursor=cursor))
-        found.extend(page.lanes)
-        cursor = page.next_cursor
-        if cursor is None:
-            break
-    if session.as_json:
-        output.document({"lanes": found, "next_cursor": None})
-        return
-    output.table(
+    found = [info async for page in pages(client.stores.lane.list, LaneList()) for info in page.lanes]
+    session.show_table(
+        {"lanes": found, "next_cursor": None},
         ("QUEUE", "STATE", "SINCE", "ROUTES"),
         [
             (info.lane, info.state.value, output.instant(info.changed_at_ms), str(info.routes))
@@ -65,52 +58,35 @@ async def lane_list(session: Session) -> None:
 
 async def pause(session: Session, lane: LaneName, new: New = False) -> None:
     """Take new runs, but start none. It acts on the next claim."""
-    from flowfabric.contract.states import LaneState
-
     await _set(session, lane, new, LaneState.PAUSED, "takes new runs, starts none")
 
 
 async def resume(session: Session, lane: LaneName, new: New = False) -> None:
     """Take new runs and start them again."""
-    from flowfabric.contract.states import LaneState
-
     await _set(session, lane, new, LaneState.ACTIVE, "takes new runs and starts them")
 
 
 async def drain(session: Session, lane: LaneName, new: New = False) -> None:
     """Take no new runs, but start those that wait."""
-    from flowfabric.contract.states import LaneState
-
     await _set(session, lane, new, LaneState.DRAINING, "takes no new runs, starts those that wait")
 
 
 async def disable(session: Session, lane: LaneName, new: New = False) -> None:
     """Neither take new runs nor start any."""
-    from flowfabric.contract.states import LaneState
-
     await _set(session, lane, new, LaneState.DISABLED, "neither takes new runs nor starts any")
 
 
 async def _set(session: Session, lane: str, new: bool, state: LaneState, meaning: str) -> None:
-    from flowfabric.cli import output
-    from flowfabric.contract.ids import Lane
-    from flowfabric.contract.lane import LaneSetState
-
     command = LaneSetState(lane=Lane(lane), state=state)
     command.check()
     client = await session.client()
     if not new:
         await _require_used(client, lane)
     reply = await client.stores.lane.set_state(command)
-    if session.as_json:
-        output.document(reply)
-        return
-    output.line(f"{reply.lane}: {reply.state} (was {reply.previous}); it {meaning}")
+    session.show_line(reply, f"{reply.lane}: {reply.state} (was {reply.previous}); it {meaning}")
 
 
 async def _require_used(client: Client, lane: str) -> None:
-    from flowfabric.cli import known
-
     lanes = await known.read_lanes(client)
     if lane not in lanes:
         raise LaneNotUsed(

@@ -3,23 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
-import typer
+from flowfabric.cli import output
+from flowfabric.cli.command import Session
+from flowfabric.cli.options import option
+from flowfabric.contract.budget import BudgetExists
+from flowfabric.contract.errors import BudgetNotFound, QuotaNotFound
+from flowfabric.contract.limit import HolderInfo, LimitConcept
+from flowfabric.contract.quota import QuotaExists
 
-if TYPE_CHECKING:
-    from flowfabric.cli.command import Session
-    from flowfabric.contract.limit import HolderInfo, LimitConcept
-
-Tenant = Annotated[str, typer.Option("--namespace", help="The tenant whose limits are meant.")]
+Tenant = Annotated[str, option("--namespace", "The tenant whose limits are meant.")]
 
 
 async def create(session: Session, concept: LimitConcept, name: str, command: Any) -> None:
     """Define a limit, and say whether there was one of this name."""
-    from flowfabric.cli import output
-    from flowfabric.contract.budget import BudgetExists
-    from flowfabric.contract.quota import QuotaExists
-
     command.check()
     reply = await getattr((await session.client()).stores, concept).create(command)
     if session.as_json:
@@ -37,25 +35,17 @@ async def delete(session: Session, concept: LimitConcept, name: str, command: An
 
     Refuses: quota_not_found, budget_not_found.
     """
-    from flowfabric.cli import output
-    from flowfabric.contract.errors import BudgetNotFound, QuotaNotFound
-
     command.check()
     reply = await getattr((await session.client()).stores, concept).delete(command)
     if not reply.existed:
         raise BudgetNotFound(budget_id=name) if concept == "budget" else QuotaNotFound(quota_id=name)
-    if session.as_json:
-        output.document(reply)
-        return
-    output.line(f"{name}: deleted")
+    session.show_line(reply, f"{name}: deleted")
 
 
 async def show(
     session: Session, operation: str, command: Any, rows: Callable[[Any], Sequence[tuple[str, str]]]
 ) -> None:
     """Do something about a limit, and show how it stands."""
-    from flowfabric.cli import output
-
     command.check()
     concept, _, verb = operation.partition(".")
     status = await getattr(getattr((await session.client()).stores, concept), verb)(command)

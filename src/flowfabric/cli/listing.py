@@ -2,16 +2,28 @@
 
 from __future__ import annotations
 
+import sys
 import time
+from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from flowfabric.cli import known, output
 from flowfabric.cli.command import Session, connected
+from flowfabric.cli.identify import short
+from flowfabric.cli.options import Cursor, Limit, option
+from flowfabric.contract import ids, limits
+from flowfabric.contract.durations import text_ms
+from flowfabric.contract.errors import Misuse
+from flowfabric.contract.execution import ExecutionInfo, ExecutionList
+from flowfabric.contract.ids import DEFAULT_NAMESPACE
+from flowfabric.contract.paging import read_up_to
+from flowfabric.contract.relations import FLOW_LANE
+from flowfabric.contract.states import PublicState
 
 if TYPE_CHECKING:
     from flowfabric.client.facade import Client
-    from flowfabric.contract.execution import ExecutionInfo, ExecutionList
 
 LIMIT_DEFAULT = 50
 _OTHER_WORDS = {
@@ -24,24 +36,15 @@ _OTHER_WORDS = {
 }
 """States as the dashboard and people call them."""
 
-Lane = Annotated[str | None, typer.Option("--queue", metavar="NAME", show_default=False)]
+Lane = Annotated[str | None, option("--queue NAME")]
 States = Annotated[
     list[str] | None,
-    typer.Option("--state", metavar="STATE", help="waiting, running, delayed, suspended, completed, failed, ...; "
-                 "may be repeated.", show_default=False),
-]  # fmt: skip
-Kind = Annotated[
-    str | None, typer.Option("--task", metavar="NAME", help="The task's name.", show_default=False)
+    option("--state STATE", "waiting, running, delayed, suspended, completed, failed, ...; may be repeated."),
 ]
-Tag = Annotated[
-    str | None,
-    typer.Option("--tag", metavar="KEY[=VALUE]", help="Such as app.customer=acme.", show_default=False),
-]
-NamespaceName = Annotated[
-    str | None, typer.Option("--namespace", metavar="NAME", help="Default: all.", show_default=False)
-]
-Limit = Annotated[int, typer.Option("--limit", "-n", min=1, help="How many to show.")]
-Everything = Annotated[bool, typer.Option("--all", help="Show all, however many.")]
+Kind = Annotated[str | None, option("--task NAME", "The task's name.")]
+Tag = Annotated[str | None, option("--tag KEY[=VALUE]", "Such as app.customer=acme.")]
+NamespaceName = Annotated[str | None, option("--namespace NAME", "Default: all.")]
+Everything = Annotated[bool, option("--all", "Show all, however many.")]
 
 
 def add(app: typer.Typer, panel: str) -> None:
@@ -56,40 +59,19 @@ async def list_executions(  # noqa: PLR0913, PLR0917 -- options, each given by n
     kind: Kind = None,
     tag: Tag = None,
     namespace: NamespaceName = None,
-    category: Annotated[
-        str | None,
-        typer.Option("--category", metavar="NAME", help="Of the latest failure.", show_default=False),
-    ] = None,
+    category: Annotated[str | None, option("--category NAME", "Of the latest failure.")] = None,
     creator: Annotated[
-        str | None,
-        typer.Option(
-            "--creator", metavar="NAME", help="The token or person that submitted them.", show_default=False
-        ),
+        str | None, option("--creator NAME", "The token or person that submitted them.")
     ] = None,
     since: Annotated[
-        str | None,
-        typer.Option(
-            "--since",
-            metavar="TIME",
-            help="Created since then: 1h ago, or 2026-01-31T06:00.",
-            show_default=False,
-        ),
+        str | None, option("--since TIME", "Created since then: 1h ago, or 2026-01-31T06:00.")
     ] = None,
-    oldest: Annotated[bool, typer.Option("--oldest", help="Oldest first.")] = False,
+    oldest: Annotated[bool, option("--oldest", "Oldest first.")] = False,
     limit: Limit = LIMIT_DEFAULT,
     everything: Everything = False,
-    cursor: Annotated[
-        str | None,
-        typer.Option("--cursor", metavar="TEXT", help="Go on where a page ended.", show_default=False),
-    ] = None,
+    cursor: Cursor = None,
 ) -> None:
     """List runs, newest first unless told otherwise."""
-    import msgspec
-
-    from flowfabric.cli import output
-    from flowfabric.contract import ids, limits
-    from flowfabric.contract.execution import ExecutionList
-
     wanted = tuple(map(public_state, states or ()))
     query = ExecutionList(
         namespace=None if namespace is None else ids.Namespace(namespace),
@@ -103,19 +85,13 @@ async def list_executions(  # noqa: PLR0913, PLR0917 -- options, each given by n
         order="oldest" if oldest else "newest",
         tag=tag,
         cursor=cursor,
+        limit=limits.PAGE_MAX,
     )
     client = await session.client()
-    found: list[ExecutionInfo] = []
-    following = cursor
-    while everything or len(found) < limit:
-        wanted = limits.PAGE_MAX if everything else min(limit - len(found), limits.PAGE_MAX)
-        page = await client.stores.execution.list(
-            msgspec.structs.replace(query, cursor=following, limit=wanted)
-        )
-        found.extend(page.executions)
-        following = page.next_cursor
-        if following is None:
-            break
+    count = sys.maxsize if everything else limit
+    found, following = await read_up_to(
+        count, client.stores.execution.list, query, lambda page: page.executions
+    )
     if session.as_json:
         output.document({"executions": found, "next_cursor": following})
         return
@@ -129,9 +105,6 @@ def public_state(text: str) -> Any:
 
     Raises: `Misuse` naming the states there are.
     """
-    from flowfabric.contract.errors import Misuse
-    from flowfabric.contract.states import PublicState
-
     word = "_".join(text.lower().replace("-", " ").replace("_", " ").split())
     try:
         return PublicState(_OTHER_WORDS.get(word, word))
@@ -148,11 +121,7 @@ async def read_since(session: Session, text: str | None) -> int | None:
     """
     if text is None:
         return None
-    from datetime import datetime
-
     from flowfabric.client.durations import instant_ms, milliseconds
-    from flowfabric.contract.durations import text_ms
-    from flowfabric.contract.errors import Misuse
 
     length = text.strip().lower().removesuffix("ago").strip()
     if text_ms(length) is not None:
@@ -168,9 +137,6 @@ async def read_since(session: Session, text: str | None) -> int | None:
 
 async def _meant(client: Client, query: ExecutionList) -> str:
     """Return what may have been meant by a queue or task that nobody uses."""
-    from flowfabric.cli import known
-    from flowfabric.contract.ids import DEFAULT_NAMESPACE
-
     if query.lane is not None:
         lanes = await known.read_lanes(client)
         if query.lane not in lanes:
@@ -184,10 +150,7 @@ async def _meant(client: Client, query: ExecutionList) -> str:
 
 
 def _show(found: list[ExecutionInfo], *, empty: str) -> None:
-    from flowfabric.cli import output
     from flowfabric.cli.flow_tree import state_of
-    from flowfabric.cli.identify import short
-    from flowfabric.contract.relations import FLOW_LANE
 
     now_ms = time.time_ns() // 1_000_000
     output.table(
@@ -210,8 +173,6 @@ def _show(found: list[ExecutionInfo], *, empty: str) -> None:
 
 
 def _took(info: ExecutionInfo, now_ms: int) -> str:
-    from flowfabric.cli import output
-
     # Of a replay only the first start of all is known here.
     if info.started_at_ms is None or info.replay_count:
         return "-"

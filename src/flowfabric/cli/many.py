@@ -1,51 +1,35 @@
-"""Changing all runs that match a filter: what `cancel`, `rerun` and `priority` share.
+"""Changing all runs that match a filter: the common part of `cancel`, `rerun` and `priority`.
 
-One page at a time: what is left to do is what still matches, so the same command goes on after an interruption.
+One page at a time: the remaining runs still match, so the same command goes on after an interruption.
 """
 
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from collections import Counter
+from typing import Annotated, Any, Literal
 
+import msgspec
 import typer
 
+from flowfabric.cli import output
 from flowfabric.cli.command import Session
+from flowfabric.cli.listing import public_state, read_since
+from flowfabric.cli.options import option
+from flowfabric.contract import limits
+from flowfabric.contract.errors import Misuse
+from flowfabric.contract.execution import ExecutionChangeMany
+from flowfabric.contract.paging import pages
 
-if TYPE_CHECKING:
-    from flowfabric.contract.execution import ExecutionChangeMany
+States = Annotated[list[str] | None, option("--state STATE", "All in this state; may be repeated.")]
+Lane = Annotated[str | None, option("--queue NAME", "All of this queue.")]
+Kind = Annotated[str | None, option("--task NAME", "All of this task.")]
+Tag = Annotated[str | None, option("--tag KEY[=VALUE]", "All with this tag.")]
+Category = Annotated[str | None, option("--category NAME", "All whose latest failure has this category.")]
+DryRun = Annotated[bool, option("--dry-run", "Only count what matches.")]
+Yes = Annotated[bool, option("--yes -y", "Do not ask.")]
 
-States = Annotated[
-    list[str] | None,
-    typer.Option("--state", metavar="STATE", help="All in this state; may be repeated.", show_default=False),
-]
-Lane = Annotated[
-    str | None, typer.Option("--queue", metavar="NAME", help="All of this queue.", show_default=False)
-]
-Kind = Annotated[
-    str | None, typer.Option("--task", metavar="NAME", help="All of this task.", show_default=False)
-]
-Tag = Annotated[
-    str | None, typer.Option("--tag", metavar="KEY[=VALUE]", help="All with this tag.", show_default=False)
-]
-Category = Annotated[
-    str | None,
-    typer.Option(
-        "--category", metavar="NAME", help="All whose latest failure has this category.", show_default=False
-    ),
-]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Only count what matches.")]
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")]
-
-Since = Annotated[
-    str | None,
-    typer.Option(
-        "--since",
-        metavar="TIME",
-        help="All created since then: 1h ago, or 2026-01-31T06:00.",
-        show_default=False,
-    ),
-]
+Since = Annotated[str | None, option("--since TIME", "All created since then: 1h ago, or 2026-01-31T06:00.")]
 _FILTERS = ("lane", "kind", "tag", "category")
 _VERBS = {"cancel": "cancel", "replay": "rerun", "change_priority": "change the priority of"}
 
@@ -60,13 +44,7 @@ async def change(
     yes: bool,
     **fields: Any,
 ) -> None:
-    """Count what matches, ask at a terminal, then change it page by page."""
-    from flowfabric.cli import output
-    from flowfabric.cli.listing import public_state, read_since
-    from flowfabric.contract import limits
-    from flowfabric.contract.errors import Misuse
-    from flowfabric.contract.execution import ExecutionChangeMany
-
+    """Count the matching runs, ask at a terminal, then change them page by page."""
     if not states and since is None and not any(fields.get(name) for name in _FILTERS):
         verb = session.command.rpartition(" ")[2]
         value = f" {fields['priority']}" if "priority" in fields else ""
@@ -86,56 +64,30 @@ async def change(
     if dry_run or (not yes and sys.stdin.isatty()):
         matched = await _count(session, command)
         if dry_run or not matched:
-            _tell(session, {"matched": matched}, f"{matched:,} runs match")
+            session.show_line({"matched": matched}, f"{matched:,} runs match")
             return
         if not typer.confirm(f"{_VERBS[action]} {matched:,} runs?"):
             output.note("nothing was changed")
             return
-    changed, refused = await _go_through(session, command)
+    changed, refused = await _change_all(session, command)
     text = f"{changed:,} runs changed"
     text += "".join(f"; {count:,} refused ({code})" for code, count in refused.items())
-    _tell(session, {"changed": changed, "refused": refused}, text)
-
-
-def _tell(session: Session, found: dict[str, Any], text: str) -> None:
-    from flowfabric.cli import output
-
-    if session.as_json:
-        output.document(found)
-    else:
-        output.line(text)
+    session.show_line({"changed": changed, "refused": refused}, text)
 
 
 async def _count(session: Session, command: ExecutionChangeMany) -> int:
-    """Count what matches now."""
-    import msgspec
-
     client = await session.client()
-    command = msgspec.structs.replace(command, preview=True)
-    matched = 0
-    while True:
-        page = await client.stores.execution.change_many(command)
-        matched += page.matched
-        if page.next_cursor is None:
-            return matched
-        command = msgspec.structs.replace(command, cursor=page.next_cursor)
+    preview = msgspec.structs.replace(command, preview=True)
+    return sum([page.matched async for page in pages(client.stores.execution.change_many, preview)])
 
 
-async def _go_through(session: Session, command: ExecutionChangeMany) -> tuple[int, dict[str, int]]:
-    import msgspec
-
-    from flowfabric.cli import output
-
+async def _change_all(session: Session, command: ExecutionChangeMany) -> tuple[int, dict[str, int]]:
     client = await session.client()
     changed = 0
-    refused: dict[str, int] = {}
-    while True:
-        page = await client.stores.execution.change_many(command)
+    refused: Counter[str] = Counter()
+    async for page in pages(client.stores.execution.change_many, command):
         changed += page.changed
-        for code, count in page.refused.items():
-            refused[code] = refused.get(code, 0) + count
-        if page.next_cursor is None:
-            return changed, refused
-        if not session.as_json:
+        refused.update(page.refused)
+        if page.next_cursor is not None and not session.as_json:
             output.status(f"{changed:,} changed")
-        command = msgspec.structs.replace(command, cursor=page.next_cursor)
+    return changed, dict(refused)

@@ -9,27 +9,26 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
+from flowfabric.cli import output, target
+from flowfabric.cli.backing_up import back_up
 from flowfabric.cli.command import Session, plain
+from flowfabric.cli.options import option
+from flowfabric.contract.errors import Misuse
+from flowfabric.contract.ids import PartitionCounts
 
 if TYPE_CHECKING:
     from flowfabric.backends.migrations import MigrationReport
-    from flowfabric.contract.ids import PartitionCounts
 
 Store = Annotated[
     str | None,
-    typer.Option(
-        "--store",
-        metavar="URL",
-        help="The store, such as postgresql://owner@host/database; one with a password is better in FLOWFABRIC_URL, "
+    option(
+        "--store URL",
+        "The store, such as postgresql://owner@host/database; one with a password is better in FLOWFABRIC_URL, "
         "which `ps` does not show.",
-        show_default=False,
     ),
 ]
 Partitions = Annotated[
-    int | None,
-    typer.Option(
-        min=1, max=65_535, metavar="NUMBER", help="For a new store; fixed for ever.", show_default=False
-    ),
+    int | None, typer.Option(min=1, max=65_535, metavar="NUMBER", help="For a new store; fixed for ever.")
 ]
 
 
@@ -41,23 +40,19 @@ def add(app: typer.Typer, panel: str) -> None:
 async def migrate(
     session: Session,
     store: Store = None,
-    plan: Annotated[bool, typer.Option("--plan", help="Say what would be done, and change nothing.")] = False,
+    plan: Annotated[bool, option("--plan", "Say what would be done, and change nothing.")] = False,
     grant: Annotated[
         list[str] | None,
-        typer.Option(
-            "--grant",
-            metavar="ROLE",
-            help="Let a database role use the store, without any right to change its schema; may be repeated.",
-            show_default=False,
+        option(
+            "--grant ROLE",
+            "Let a database role use the store, without any right to change its schema; may be repeated.",
         ),
     ] = None,
     backup: Annotated[
         Path | None,
-        typer.Option(
-            "--backup",
-            metavar="FILE",
-            help="Copy the store to a new file first: the way back, by `flowfabric admin restore`.",
-            show_default=False,
+        option(
+            "--backup FILE",
+            "Copy the store to a new file first: the way back, by `flowfabric admin restore`.",
         ),
     ] = None,
     flow_partitions: Partitions = None,
@@ -70,9 +65,6 @@ async def migrate(
     upgrade that has migrations. `serve`, `worker` and `dev` bring SQLite and Valkey stores up to date as well.
     """
     from flowfabric import backends
-    from flowfabric.cli import output, target
-    from flowfabric.cli.backing_up import back_up
-    from flowfabric.contract.errors import Misuse
 
     url = target.choose_store(server=None, store=store)
     if plan and backup is not None:
@@ -116,16 +108,12 @@ def _with_backup(url: str) -> str:
 
 
 def _counts(flow: int | None, budget: int | None, quota: int | None) -> PartitionCounts | None:
-    from flowfabric.contract.ids import PartitionCounts
-
     given = {"flow": flow, "budget": budget, "quota": quota}
     asked = {name: count for name, count in given.items() if count is not None}
     return PartitionCounts(**asked) if asked else None
 
 
 def _lines(report: MigrationReport) -> list[str]:
-    from flowfabric.cli import output
-
     verb = "" if report.done else "would be "
     lines: list[str] = []
     if report.backup is not None:

@@ -7,13 +7,14 @@ from typing import TYPE_CHECKING, Final
 
 import typer
 
+from flowfabric.cli import output
 from flowfabric.cli.command import Session, connected
 from flowfabric.contract.errors import Unavailable
+from flowfabric.contract.notice import ADDRESS_VARIABLE, NoticeInfo, NoticeList, NoticeTest
 from flowfabric.deadlines import within
 
 if TYPE_CHECKING:
     from flowfabric.client.facade import Client
-    from flowfabric.contract.notice import NoticeInfo
 
 PATIENCE_S: Final = 25.0
 PAUSE_S: Final = 0.25
@@ -29,14 +30,9 @@ def add(app: typer.Typer, panel: str) -> None:
 
 async def notice_list(session: Session) -> None:
     """List the latest notices, and whether they arrived."""
-    from flowfabric.cli import output
-    from flowfabric.contract.notice import ADDRESS_VARIABLE, NoticeList
-
     found = await (await session.client()).stores.notice.list(NoticeList())
-    if session.as_json:
-        output.document(found)
-        return
-    output.table(
+    session.show_table(
+        found,
         ("SINCE", "STATE", "NOTICE", "PROBLEM"),
         [
             (output.instant(one.created_at_ms), one.state, one.notice.message, one.problem)
@@ -48,9 +44,6 @@ async def notice_list(session: Session) -> None:
 
 async def test(session: Session) -> None:
     """Send a test to the address that the server is set to, and wait for the answer."""
-    from flowfabric.cli import output
-    from flowfabric.contract.notice import NoticeTest
-
     client = await session.client()
     sent = await client.stores.notice.test(NoticeTest())
     try:
@@ -68,8 +61,6 @@ async def test(session: Session) -> None:
 
 async def _outcome(client: Client, notice_id: str) -> NoticeInfo:
     """Wait until a notice was sent once, whatever came of it."""
-    from flowfabric.contract.notice import NoticeList
-
     while True:
         for one in (await client.stores.notice.list(NoticeList())).notices:
             if one.notice_id == notice_id and (one.state != "waiting" or one.problem):

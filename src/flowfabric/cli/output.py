@@ -11,6 +11,7 @@ import shutil
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import IO, TYPE_CHECKING, Any, Final, cast
 
 from flowfabric.telemetry.printable import printable
@@ -240,8 +241,6 @@ def instant(ms: int | None) -> str:
     """Show an instant in UTC, to the second."""
     if ms is None:
         return "-"
-    from datetime import UTC, datetime
-
     try:
         return datetime.fromtimestamp(ms / 1_000, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
     except (OverflowError, ValueError, OSError):

@@ -7,11 +7,18 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
+from flowfabric.cli import output
+from flowfabric.cli.command import Session
+from flowfabric.cli.identify import short
+from flowfabric.contract.errors import FlowFabricError
+from flowfabric.contract.execution import ExecutionDescribe, ExecutionSnapshot
+from flowfabric.contract.flow import FlowDescribe
+from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.relations import FLOW_LANE
+from flowfabric.contract.states import BlockingReason, PublicState
+
 if TYPE_CHECKING:
-    from flowfabric.cli.command import Session
     from flowfabric.client.facade import Client
-    from flowfabric.contract.execution import ExecutionSnapshot
-    from flowfabric.contract.ids import ExecutionId
 
 LOOK_EVERY_S: Final = 1.0
 LINE_EVERY_S: Final = 5.0
@@ -27,8 +34,6 @@ async def showing_progress(
         yield
         return
 
-    from flowfabric.cli import output
-
     watching = asyncio.create_task(_watch(client, execution_id))
     try:
         yield
@@ -39,11 +44,6 @@ async def showing_progress(
 
 
 async def _watch(client: Client, execution_id: ExecutionId) -> None:
-    from flowfabric.cli import output
-    from flowfabric.contract.errors import FlowFabricError
-    from flowfabric.contract.execution import ExecutionDescribe
-    from flowfabric.contract.relations import FLOW_LANE
-
     loop = asyncio.get_running_loop()
     said, said_at = "", -LINE_EVERY_S
     while True:
@@ -59,7 +59,6 @@ async def _watch(client: Client, execution_id: ExecutionId) -> None:
 
 async def _members(client: Client, flow_id: ExecutionId) -> str:
     from flowfabric.cli.flow_lines import counted
-    from flowfabric.contract.flow import FlowDescribe
 
     flow = await client.stores.flow.describe(FlowDescribe(flow_id=flow_id))
     return f"members: {counted(flow.counts)}" if flow.counts else ""
@@ -71,10 +70,6 @@ def _is_open(snapshot: ExecutionSnapshot) -> bool:
 
 
 def _describe(snapshot: ExecutionSnapshot) -> str:
-    from flowfabric.cli import output
-    from flowfabric.cli.identify import short
-    from flowfabric.contract.states import BlockingReason, PublicState
-
     if snapshot.public_state is PublicState.SUSPENDED:
         name, blocking = short(snapshot.execution_id), snapshot.state_vector.blocking_reason
         if blocking is BlockingReason.WAITING_FOR_APPROVAL:

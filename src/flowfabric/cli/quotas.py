@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
-from flowfabric.cli import limiting
+from flowfabric.cli import limiting, output
 from flowfabric.cli.command import Session, connected
 from flowfabric.cli.limiting import Tenant
+from flowfabric.cli.options import argument, option
+from flowfabric.contract.ids import Namespace
+from flowfabric.contract.limit import lane_quota_name
+from flowfabric.contract.quota import (
+    QuotaById,
+    QuotaChange,
+    QuotaCreate,
+    QuotaCreated,
+    QuotaDelete,
+    QuotaList,
+    QuotaPause,
+    QuotaStatus,
+)
 
-if TYPE_CHECKING:
-    from flowfabric.contract.quota import QuotaStatus
-
-QuotaName = Annotated[
-    str, typer.Argument(metavar="QUOTA", help="The quota's name; that of a task is kind:<its name>.")
-]
-MaxRunning = Annotated[int | None, typer.Option("--max-running", help="How many run at once.")]
-Rate = Annotated[str, typer.Option("--rate", help="How many start in a period, such as 60/m.")]
+QuotaName = Annotated[str, argument("QUOTA", "The quota's name; that of a task is kind:<its name>.")]
+MaxRunning = Annotated[int | None, option("--max-running", "How many run at once.")]
+Rate = Annotated[str, option("--rate", "How many start in a period, such as 60/m.")]
 
 
 def add(app: typer.Typer, panel: str) -> None:
@@ -35,8 +43,6 @@ def add(app: typer.Typer, panel: str) -> None:
 
 
 def _rows(status: QuotaStatus) -> list[tuple[str, str]]:
-    from flowfabric.cli import output
-
     closed_until_ms = status.closed_until_ms
     return [
         ("quota", status.quota_id),
@@ -76,9 +82,6 @@ async def create(
     namespace: Tenant = "default",
 ) -> None:
     """Define a quota: `flowfabric quota create gpu --max-running 4`."""
-    from flowfabric.contract.ids import Namespace
-    from flowfabric.contract.quota import QuotaCreate
-
     command = QuotaCreate(
         quota_id=quota, namespace=Namespace(namespace), max_running=max_running, **_starts_of(rate)
     )
@@ -90,13 +93,10 @@ async def change(
     quota: QuotaName,
     max_running: MaxRunning = None,
     rate: Rate = "",
-    lift: Annotated[bool, typer.Option("--lift", help="Take away what is not given.")] = False,
+    lift: Annotated[bool, option("--lift", "Take away what is not given.")] = False,
     namespace: Tenant = "default",
 ) -> None:
     """Change a quota; waiting runs go on at once."""
-    from flowfabric.contract.ids import Namespace
-    from flowfabric.contract.quota import QuotaChange
-
     command = QuotaChange(
         quota_id=quota, namespace=Namespace(namespace), max_running=max_running, lift=lift, **_starts_of(rate)
     )
@@ -105,9 +105,6 @@ async def change(
 
 async def describe(session: Session, quota: QuotaName, namespace: Tenant = "default") -> None:
     """Show how much of a quota is used, and which runs have its slots."""
-    from flowfabric.contract.ids import Namespace
-    from flowfabric.contract.quota import QuotaById
-
     command = QuotaById(quota_id=quota, namespace=Namespace(namespace))
     await limiting.show(session, "quota.describe", command, _rows)
 
@@ -115,13 +112,11 @@ async def describe(session: Session, quota: QuotaName, namespace: Tenant = "defa
 async def pause(
     session: Session,
     quota: QuotaName,
-    duration: Annotated[str, typer.Argument(metavar="TIME", help="For how long, such as 5m; 0s: go on.")],
+    duration: Annotated[str, argument("TIME", "For how long, such as 5m; 0s: go on.")],
     namespace: Tenant = "default",
 ) -> None:
     """Let no run start for a while."""
     from flowfabric.client.durations import milliseconds
-    from flowfabric.contract.ids import Namespace
-    from flowfabric.contract.quota import QuotaPause
 
     command = QuotaPause(
         quota_id=quota, namespace=Namespace(namespace), pause_ms=milliseconds(duration, "TIME")
@@ -131,15 +126,9 @@ async def pause(
 
 async def list_quotas(session: Session, namespace: Tenant = "default") -> None:
     """List quotas, also those that tasks have by themselves."""
-    from flowfabric.cli import output
-    from flowfabric.contract.ids import Namespace
-    from flowfabric.contract.quota import QuotaList
-
     page = await (await session.client()).stores.quota.list(QuotaList(namespace=Namespace(namespace)))
-    if session.as_json:
-        output.document(page)
-        return
-    output.table(
+    session.show_table(
+        page,
         ("QUOTA", "RUNNING", "MOST", "STARTED", "PER"),
         [
             (each.quota_id, str(each.running), _most(each.max_running), _starts(each), each.per)
@@ -151,25 +140,18 @@ async def list_quotas(session: Session, namespace: Tenant = "default") -> None:
 
 async def delete(session: Session, quota: QuotaName, namespace: Tenant = "default") -> None:
     """Remove a quota; that of a task comes back with its next run."""
-    from flowfabric.contract.ids import Namespace
-    from flowfabric.contract.quota import QuotaDelete
-
     command = QuotaDelete(quota_id=quota, namespace=Namespace(namespace))
     await limiting.delete(session, "quota", quota, command)
 
 
 async def limit_lane(
     session: Session,
-    lane: Annotated[str, typer.Argument(metavar="QUEUE", help="The queue's name.")],
+    lane: Annotated[str, argument("QUEUE", "The queue's name.")],
     max_running: MaxRunning = None,
     rate: Rate = "",
     namespace: Tenant = "default",
 ) -> None:
     """Limit all runs of a queue: `flowfabric queue limit default --max-running 50`."""
-    from flowfabric.contract.ids import Namespace
-    from flowfabric.contract.limit import lane_quota_name
-    from flowfabric.contract.quota import QuotaById, QuotaChange, QuotaCreate, QuotaCreated
-
     tenant, name = Namespace(namespace), lane_quota_name(lane)
     fields: dict[str, Any] = {
         "quota_id": name,

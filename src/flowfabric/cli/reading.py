@@ -7,6 +7,8 @@ shells.
 from __future__ import annotations
 
 import re
+import signal
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -91,9 +93,6 @@ def _read_bytes(text: str) -> bytes:
 
 def _read_standard_input() -> bytes:
     """Read standard input to its end. The event loop stands still meanwhile, so Ctrl-C has to end the reading."""
-    import signal
-    import sys
-
     before = signal.getsignal(signal.SIGINT)
     if before is not signal.SIG_IGN:  # as in the background of a script, where Ctrl-C is for others
         signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -11,12 +11,19 @@ from pathlib import Path
 from typing import Annotated, Final
 
 import msgspec
-import typer
 
+from flowfabric.cli import output, target
 from flowfabric.cli.admin import Store
 from flowfabric.cli.backing_up import postgres_program, show_progress
 from flowfabric.cli.command import Session
+from flowfabric.cli.options import argument
+from flowfabric.contract import limits
+from flowfabric.contract.errors import Misuse
+from flowfabric.contract.execution import ExecutionList
+from flowfabric.contract.execution_lists import LIVE
 from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.paging import pages
+from flowfabric.contract.states import PublicState
 
 SHOWN_MAX: Final = 20
 LOAD_TIMEOUT_S: Final = 24 * 3_600.0
@@ -44,9 +51,9 @@ async def restore(
     session: Session,
     sources: Annotated[
         list[Path],
-        typer.Argument(
-            metavar="BACKUP...",
-            help="SQLite: the file that `admin backup` made. Postgres: a dump by `pg_dump --format=custom`. Valkey: "
+        argument(
+            "BACKUP...",
+            "SQLite: the file that `admin backup` made. Postgres: a dump by `pg_dump --format=custom`. Valkey: "
             "dump.rdb, or the folder appendonlydir; of a cluster, one of each primary.",
         ),
     ],
@@ -58,8 +65,6 @@ async def restore(
     """
     from flowfabric import backends
     from flowfabric.backends.urls import kind_of, public_url
-    from flowfabric.cli import output, target
-    from flowfabric.contract.errors import Misuse
 
     url = target.choose_store(server=None, store=store)
     for source in sources:
@@ -94,8 +99,6 @@ async def restore(
 
 def _tell(found: Restored) -> None:
     """Say what became of the work."""
-    from flowfabric.cli import output
-
     if found.newest_id is not None:
         output.line(
             f"gone: what was submitted after {output.instant(found.newest_created_at_ms)} ({found.newest_id}): submit "
@@ -118,28 +121,18 @@ async def _look(url: str) -> Restored:
     """Check a restored store and find what was under way in it."""
     from flowfabric import backends
     from flowfabric.backends.urls import public_url
-    from flowfabric.contract import limits
-    from flowfabric.contract.execution import ExecutionList
-    from flowfabric.contract.execution_lists import LIVE
-    from flowfabric.contract.states import PublicState
 
     backend = await backends.connect(url)
     try:
         checked = await backend.maintenance.fsck(progress=show_progress("checked"))
         newest = (await backend.execution.list(ExecutionList(limit=1))).executions
         running: list[ExecutionId] = []
-        unfinished, cursor = 0, None
-        while True:
-            page = await backend.execution.list(
-                ExecutionList(states=LIVE, limit=limits.PAGE_MAX, cursor=cursor)
-            )
+        unfinished = 0
+        async for page in pages(backend.execution.list, ExecutionList(states=LIVE, limit=limits.PAGE_MAX)):
             running += [
                 each.execution_id for each in page.executions if each.public_state is PublicState.ACTIVE
             ]
             unfinished += len(page.executions)
-            cursor = page.next_cursor
-            if cursor is None:
-                break
     finally:
         await backend.close()
     return Restored(
@@ -173,8 +166,6 @@ async def _loaded(sources: Sequence[Path]) -> AsyncGenerator[list[str]]:
 
 def _lay(source: Path, place: Path) -> dict[str, str]:
     """Put a backup where a server that starts in a folder finds it; return the options with which it loads it."""
-    from flowfabric.contract.errors import Misuse
-
     if not source.is_dir():
         # With an append-only file asked for, a server ignores its snapshot.
         (place / "dump.rdb").symlink_to(source)

@@ -8,7 +8,10 @@ from typing import Annotated, Final
 
 import typer
 
+from flowfabric.cli import output
 from flowfabric.cli.command import Session, plain
+from flowfabric.cli.options import argument
+from flowfabric.contract.errors import Misuse
 
 APP: Final = '''\
 """{name}: counts the words of files, and streams each paragraph's count while it works."""
@@ -69,12 +72,9 @@ def add(app: typer.Typer, panel: str) -> None:
 
 async def new(
     session: Session,
-    path: Annotated[Path, typer.Argument(metavar="NAME", help="The folder to make; its name is the app's.")],
+    path: Annotated[Path, argument("NAME", "The folder to make; its name is the app's.")],
 ) -> None:
     """Make a small project that works at once: an app, a test, a README."""
-    from flowfabric.cli import output
-    from flowfabric.contract.errors import Misuse
-
     name = path.resolve().name
     if NAME.fullmatch(name) is None:
         raise Misuse(

@@ -3,40 +3,47 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Awaitable
+from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from flowfabric.cli import known, output
 from flowfabric.cli.command import Session, connected
 from flowfabric.cli.fitting import check_fits
-from flowfabric.cli.submitting import (
-    FairnessKey,
-    Input,
-    Lane,
-    NamespaceName,
-    Priority,
-    Tags,
-    Unchecked,
-    Weight,
+from flowfabric.cli.identify import short
+from flowfabric.cli.options import NamespaceName, argument, option
+from flowfabric.cli.reading import read_payload
+from flowfabric.cli.submitting import FairnessKey, Input, Lane, Priority, Tags, Unchecked, Weight, read_pairs
+from flowfabric.contract import ids, limits
+from flowfabric.contract.errors import ScheduleNotFound
+from flowfabric.contract.paging import pages
+from flowfabric.contract.payloads import JSON_CONTENT_TYPE
+from flowfabric.contract.schedule import (
+    CatchUp,
+    Overlap,
+    ScheduleDelete,
+    ScheduleDescribe,
+    ScheduleInfo,
+    ScheduleList,
+    SchedulePause,
+    ScheduleResume,
+    ScheduleRun,
+    ScheduleSet,
+    ScheduleTrigger,
 )
+from flowfabric.contract.timetable import named_zone, time_zone
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable
-
     from flowfabric.client.facade import Client
-    from flowfabric.contract.schedule import ScheduleInfo, ScheduleRun
 
-Name = Annotated[str, typer.Argument(metavar="NAME", help="The schedule's name.")]
-Zone = Annotated[str, typer.Option("--timezone", "-z", metavar="ZONE", help="Such as Europe/Berlin.")]
-Overlap = Annotated[
-    str,
-    typer.Option(
-        "--overlap", metavar="WORD", help="While the last run goes on: skip, queue, cancel or allow."
-    ),
+Name = Annotated[str, argument("NAME", "The schedule's name.")]
+Zone = Annotated[str, option("--timezone -z ZONE", "Such as Europe/Berlin.")]
+OverlapWord = Annotated[
+    str, option("--overlap WORD", "While the last run goes on: skip, queue, cancel or allow.")
 ]
-CatchUp = Annotated[
-    str, typer.Option("--catch-up", metavar="WORD", help="After a pause: none, latest or all, up to 100.")
-]
+CatchUpWord = Annotated[str, option("--catch-up WORD", "After a pause: none, latest or all, up to 100.")]
 
 
 def add(app: typer.Typer, panel: str) -> None:
@@ -56,14 +63,10 @@ def add(app: typer.Typer, panel: str) -> None:
 
 async def list_schedules(session: Session, namespace: NamespaceName = "default") -> None:
     """List schedules by name: when each runs next, and how its last run went."""
-    from flowfabric.cli import output
-
     found = await _read_all(await session.client(), namespace)
-    if session.as_json:
-        output.document({"schedules": found, "next_cursor": None})
-        return
     now_ms = time.time_ns() // 1_000_000
-    output.table(
+    session.show_table(
+        {"schedules": found, "next_cursor": None},
         ("NAME", "TASK", "SCHEDULE", "ZONE", "NEXT", "LAST RUN", "NOTE"),
         [
             (
@@ -83,10 +86,6 @@ async def list_schedules(session: Session, namespace: NamespaceName = "default")
 
 async def describe(session: Session, name: Name, namespace: NamespaceName = "default") -> None:
     """Show a schedule: its next times, its last run, and the input of its runs."""
-    from flowfabric.cli import output
-    from flowfabric.contract import ids
-    from flowfabric.contract.schedule import ScheduleDescribe
-
     client = await session.client()
     command = ScheduleDescribe(name=name, namespace=ids.Namespace(namespace))
     info = await _known(client, name, namespace, client.stores.schedule.describe(command))
@@ -117,17 +116,14 @@ async def describe(session: Session, name: Name, namespace: NamespaceName = "def
 async def set_schedule(  # noqa: PLR0913, PLR0917 -- options, each given by name on the command line
     session: Session,
     name: Name,
-    expression: Annotated[
-        str, typer.Argument(metavar="SCHEDULE", help='Cron in quotes, such as "0 6 * * *", @daily, or 15m.')
-    ],
+    expression: Annotated[str, argument("SCHEDULE", 'Cron in quotes, such as "0 6 * * *", @daily, or 15m.')],
     task: Annotated[
-        str | None,
-        typer.Option("--task", metavar="TASK", help="The task to run. Default: the one called NAME."),
+        str | None, option("--task TASK", "The task to run. Default: the one called NAME.")
     ] = None,
     timezone: Zone = "UTC",
     input_text: Input = "{}",
-    overlap: Overlap = "skip",
-    catch_up: CatchUp = "latest",
+    overlap: OverlapWord = "skip",
+    catch_up: CatchUpWord = "latest",
     lane: Lane = None,
     priority: Priority = None,
     tags: Tags = None,
@@ -137,14 +133,7 @@ async def set_schedule(  # noqa: PLR0913, PLR0917 -- options, each given by name
     namespace: NamespaceName = "default",
 ) -> None:
     """Have a task run by the clock: make the schedule of this name, or change it."""
-    from flowfabric.cli import known, output
-    from flowfabric.cli.reading import read_payload
-    from flowfabric.cli.submitting import read_pairs
     from flowfabric.client.schedules import word_of
-    from flowfabric.contract import ids
-    from flowfabric.contract.payloads import JSON_CONTENT_TYPE
-    from flowfabric.contract.schedule import CatchUp, Overlap, ScheduleSet
-    from flowfabric.contract.timetable import named_zone
 
     command = ScheduleSet(
         name=name,
@@ -178,63 +167,42 @@ async def set_schedule(  # noqa: PLR0913, PLR0917 -- options, each given by name
 async def pause(
     session: Session,
     name: Name,
-    reason: Annotated[
-        str,
-        typer.Option("--reason", metavar="TEXT", help="Shown with the schedule.", show_default=False),
-    ] = "",
+    reason: Annotated[str, option("--reason TEXT", "Shown with the schedule.")] = "",
     namespace: NamespaceName = "default",
 ) -> None:
     """Start no further runs, also after a deployment. A run that goes on is not touched."""
-    from flowfabric.contract import ids
-    from flowfabric.contract.schedule import SchedulePause
-
     client = await session.client()
     command = SchedulePause(name=name, namespace=ids.Namespace(namespace), actor="cli", reason=reason)
     info = await _known(client, name, namespace, client.stores.schedule.pause(command))
-    _say(session, info, "paused; `flowfabric schedule resume` lets it run again")
+    session.show_line(info, f"{info.name}: paused; `flowfabric schedule resume` lets it run again")
 
 
 async def resume(
     session: Session,
     name: Name,
-    catch_up: Annotated[
-        str | None,
-        typer.Option(
-            "--catch-up", metavar="WORD", help="This time: none, latest or all.", show_default=False
-        ),
-    ] = None,
+    catch_up: Annotated[str | None, option("--catch-up WORD", "This time: none, latest or all.")] = None,
     namespace: NamespaceName = "default",
 ) -> None:
     """Start runs again, at once for those that are made up for."""
     from flowfabric.client.schedules import word_of
-    from flowfabric.contract import ids
-    from flowfabric.contract.schedule import CatchUp, ScheduleResume
 
     chosen = None if catch_up is None else word_of(CatchUp, "--catch-up", catch_up)
     client = await session.client()
     command = ScheduleResume(name=name, namespace=ids.Namespace(namespace), catch_up=chosen)
     info = await _known(client, name, namespace, client.stores.schedule.resume(command))
-    _say(
-        session,
-        info,
-        f"next {_local(info.next_at_ms[0], info.timezone)}" if info.next_at_ms else "runs again",
-    )
+    following = f"next {_local(info.next_at_ms[0], info.timezone)}" if info.next_at_ms else "runs again"
+    session.show_line(info, f"{info.name}: {following}")
 
 
 async def trigger(
     session: Session,
     name: Name,
     beside: Annotated[
-        bool, typer.Option("--beside", help="Also while the last run goes on, without cancelling it.")
+        bool, option("--beside", "Also while the last run goes on, without cancelling it.")
     ] = False,
     namespace: NamespaceName = "default",
 ) -> None:
     """Start a run now, also of a paused schedule, and print its id."""
-    from flowfabric.cli import output
-    from flowfabric.cli.identify import short
-    from flowfabric.contract import ids
-    from flowfabric.contract.schedule import ScheduleTrigger
-
     client = await session.client()
     command = ScheduleTrigger(
         name=name, namespace=ids.Namespace(namespace), beside=beside, idempotency_key=ids.mint_uuid()
@@ -249,43 +217,23 @@ async def trigger(
 
 async def delete(session: Session, name: Name, namespace: NamespaceName = "default") -> None:
     """Remove a schedule; its runs stay. One from an app's code comes back with the next start of a worker."""
-    from flowfabric.cli import output
-    from flowfabric.contract import ids
-    from flowfabric.contract.schedule import ScheduleDelete
-
     client = await session.client()
     reply = await client.stores.schedule.delete(ScheduleDelete(name=name, namespace=ids.Namespace(namespace)))
     if not reply.existed:
         raise await _unknown(client, name, namespace)
-    if session.as_json:
-        output.document(reply)
-        return
-    output.line(f"{name}: deleted")
+    session.show_line(reply, f"{name}: deleted")
 
 
-# What they share ----------------------------------------------------------------------------------------------------
+# Shared parts -------------------------------------------------------------------------------------------------------
 
 
 async def _read_all(client: Client, namespace: str) -> list[ScheduleInfo]:
-    from flowfabric.contract import ids, limits
-    from flowfabric.contract.schedule import ScheduleList
-
-    found: list[ScheduleInfo] = []
-    cursor: str | None = None
-    while True:
-        page = await client.stores.schedule.list(
-            ScheduleList(namespace=ids.Namespace(namespace), cursor=cursor, limit=limits.SCHEDULE_PAGE_MAX)
-        )
-        found += page.schedules
-        cursor = page.next_cursor
-        if cursor is None:
-            return found
+    query = ScheduleList(namespace=ids.Namespace(namespace), limit=limits.SCHEDULE_PAGE_MAX)
+    return [info async for page in pages(client.stores.schedule.list, query) for info in page.schedules]
 
 
 async def _known(client: Client, name: str, namespace: str, call: Awaitable[Any]) -> Any:
     """Do something to a schedule; when there is none of this name, say which may have been meant."""
-    from flowfabric.contract.errors import ScheduleNotFound
-
     try:
         return await call
     except ScheduleNotFound as error:
@@ -293,9 +241,6 @@ async def _known(client: Client, name: str, namespace: str, call: Awaitable[Any]
 
 
 async def _unknown(client: Client, name: str, namespace: str) -> Exception:
-    from flowfabric.cli import known
-    from flowfabric.contract.errors import ScheduleNotFound
-
     names = [info.name for info in await _read_all(client, namespace)]
     return ScheduleNotFound(
         f"there is no schedule {name}{known.suggest(name, names)}",
@@ -303,27 +248,12 @@ async def _unknown(client: Client, name: str, namespace: str) -> Exception:
     )
 
 
-def _say(session: Session, info: ScheduleInfo, what: str) -> None:
-    from flowfabric.cli import output
-
-    if session.as_json:
-        output.document(info)
-    else:
-        output.line(f"{info.name}: {what}")
-
-
 def _local(at_ms: int, zone: str) -> str:
     """Show an instant as the clocks of a time zone do."""
-    from datetime import datetime
-
-    from flowfabric.contract.timetable import time_zone
-
     return datetime.fromtimestamp(at_ms / 1_000, time_zone(zone)).strftime("%a %Y-%m-%d %H:%M:%S %Z")
 
 
 def _last(run: ScheduleRun | None, now_ms: int) -> str:
-    from flowfabric.cli import output
-
     if run is None:
         return "-"
     state = run.public_state.value if run.public_state is not None else "removed"
@@ -332,8 +262,6 @@ def _last(run: ScheduleRun | None, now_ms: int) -> str:
 
 def _note(info: ScheduleInfo, now_ms: int) -> str:
     """Say in a few words what is unusual about a schedule."""
-    from flowfabric.cli import output
-
     if info.problem:
         return info.problem
     if info.is_paused:

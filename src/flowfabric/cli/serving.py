@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Annotated, Any, Final
 
 import typer
 
+from flowfabric.cli import output
 from flowfabric.cli.command import COMMON_OPTIONS, Session, connected, make
+from flowfabric.cli.options import NamespaceName, argument, option
+from flowfabric.contract.errors import Misuse
 
-Reference = Annotated[
-    str,
-    typer.Argument(metavar="APP", help="module:app, module, or a file such as app.py.", show_default=False),
-]
+Reference = Annotated[str, argument("APP", "module:app, module, or a file such as app.py.")]
 LEVELS: Final = "debug|info|warning|error"
 FORMATS: Final = "auto|text|json"
+PARTITIONED: Final = ("flow", "budget", "quota")
 
 
 def add(app: typer.Typer, panel: str) -> None:
@@ -28,7 +29,7 @@ def add(app: typer.Typer, panel: str) -> None:
 # serve ------------------------------------------------------------------------------------------------------------
 
 SERVE_OPTIONS: Final[dict[str, tuple[str, str, str]]] = {
-    # field: (option, metavar, what it says; the variable and its meaning are added from the server's own table)
+    # field: (option, its value, variable); the help comes from the server's table of variables
     "store": ("--store", "URL", "FF_STORE"),
     "listen": ("--listen", "HOST:PORT", "FF_LISTEN_ADDR"),
     "token_file": ("--token-file", "FILE", "FF_API_TOKEN_FILE"),
@@ -43,7 +44,7 @@ SERVE_OPTIONS: Final[dict[str, tuple[str, str, str]]] = {
 }
 
 
-OpenDashboard = Annotated[bool, typer.Option("--open", help="Open the dashboard in the browser.")]
+OpenDashboard = Annotated[bool, option("--open", "Open the dashboard in the browser.")]
 
 
 def serve_command() -> Callable[..., None]:
@@ -51,114 +52,71 @@ def serve_command() -> Callable[..., None]:
     from flowfabric.server.variables import VARIABLES
 
     parameters: list[tuple[str, Any, Any]] = []
-    for field, (option, metavar, variable) in SERVE_OPTIONS.items():
+    partitions = {
+        f"{family}_partitions": (f"--{family}-partitions", "NUMBER", f"FF_{family.upper()}_PARTITIONS")
+        for family in PARTITIONED
+    }
+    for field, (flag, metavar, variable) in (SERVE_OPTIONS | partitions).items():
         known = VARIABLES[variable]
         default = f" Default: {known.default}." if known.default else ""
-        help_text = f"{known.meaning}{default} ({variable})"
-        parameters.append((field, _text(option, metavar, help_text), None))
-    for family in PARTITIONED:
-        variable = f"FF_{family.upper()}_PARTITIONS"
-        known = VARIABLES[variable]
-        help_text = f"{known.meaning} Default: {known.default}. ({variable})"
-        parameters.append(
-            (f"{family}_partitions", _text(f"--{family}-partitions", "NUMBER", help_text), None)
-        )
-    engine = Annotated[
-        bool | None,
-        typer.Option(
-            "--engine/--no-engine", help=VARIABLES["FF_ENGINE"].meaning + " (FF_ENGINE)", show_default=False
-        ),
-    ]
-    parameters.append(("engine", engine, None))
-    parameters.append(("open_dashboard", OpenDashboard, False))
-    parameters += [(name, annotation, default) for name, (annotation, default) in COMMON_OPTIONS.items()]
+        declared = option(f"{flag} {metavar}", f"{known.meaning}{default} ({variable})")
+        parameters.append((field, Annotated[str | None, declared], None))
+    engine = option("--engine/--no-engine", VARIABLES["FF_ENGINE"].meaning + " (FF_ENGINE)")
+    parameters += [("engine", Annotated[bool | None, engine], None), ("open_dashboard", OpenDashboard, False)]
     doc = (
         "Run a server for a store until SIGTERM or Ctrl-C.\n\nEvery option has its FF_ variable; the option beats it. "
         "Tokens come from FF_API_TOKEN or a file, never from the command line, which others on the host can read."
     )
-    return make("serve", doc, parameters, serve, stays=True)
+    return make("serve", doc, [*parameters, *COMMON_OPTIONS], serve, stays=True)
 
 
-def _text(option: str, metavar: str, help_text: str) -> Any:
-    return Annotated[str | None, typer.Option(option, metavar=metavar, help=help_text, show_default=False)]
-
-
-PARTITIONED: Final = ("flow", "budget", "quota")
-
-
-def serve(session: Session, arguments: dict[str, Any]) -> Awaitable[int | None]:
+async def serve(session: Session, arguments: dict[str, Any]) -> None:
     """Run a server with these options over the environment's variables."""
+    from flowfabric.server import run as server
+    from flowfabric.server.settings import ServerSettings
 
-    async def run() -> None:
-        from flowfabric.server import run as server
-        from flowfabric.server.settings import ServerSettings
-
-        environ = dict(os.environ)
-        for family in PARTITIONED:
-            given = arguments[f"{family}_partitions"]
-            if given is not None:
-                environ[f"FF_{family.upper()}_PARTITIONS"] = given
-        overrides = {field: arguments[field] for field in (*SERVE_OPTIONS, "engine")}
-        settings = ServerSettings.load(environ, **overrides)
-        configure_logs(settings.log_level, settings.log_format)
-        await server.serve(settings, open_in_browser if arguments["open_dashboard"] else None)
-
-    return run()
+    environ = dict(os.environ)
+    for family in PARTITIONED:
+        if (count := arguments[f"{family}_partitions"]) is not None:
+            environ[f"FF_{family.upper()}_PARTITIONS"] = count
+    overrides = {field: arguments[field] for field in (*SERVE_OPTIONS, "engine")}
+    settings = ServerSettings.load(environ, **overrides)
+    configure_logs(settings.log_level, settings.log_format)
+    await server.serve(settings, open_in_browser if arguments["open_dashboard"] else None)
 
 
 # worker -----------------------------------------------------------------------------------------------------------
 
 
-Processes = Annotated[int, typer.Option("--processes", "-p", min=1, max=256, help="How many processes.")]
-Concurrency = Annotated[
-    int, typer.Option("--concurrency", "-c", min=1, max=10_000, help="Tasks at once in each process.")
-]
+Processes = Annotated[int, option("--processes -p", "How many processes.", min=1, max=256)]
+Concurrency = Annotated[int, option("--concurrency -c", "Tasks at once in each process.", min=1, max=10_000)]
 Lanes = Annotated[
     list[str] | None,
-    typer.Option(
-        "--queue",
-        metavar="NAME",
-        help="A queue to take runs from; may be repeated. Default: the tasks' queues and `default`.",
+    option(
+        "--queue NAME",
+        "A queue to take runs from; may be repeated. Default: the tasks' queues and `default`.",
     ),
 ]
 Capabilities = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--capability", metavar="TOKEN", help="A capability that tasks may require; may be repeated."
-    ),
+    list[str] | None, option("--capability TOKEN", "A capability that tasks may require; may be repeated.")
 ]
-NamespaceName = Annotated[str, typer.Option("--namespace", metavar="NAME", help="The tenant.")]
-WorkerName = Annotated[
-    str | None,
-    typer.Option(
-        "--worker-id", metavar="NAME", help="Default: the app's name and this host.", show_default=False
-    ),
-]
+WorkerName = Annotated[str | None, option("--worker-id NAME", "Default: the app's name and this host.")]
 LeaseTtl = Annotated[
-    str,
-    typer.Option(
-        "--lease-ttl", metavar="TIME", help="After so long out of reach, others take over its runs."
-    ),
+    str, option("--lease-ttl TIME", "After so long out of reach, others take over its runs.")
 ]
-DrainTimeout = Annotated[
-    str, typer.Option("--drain-timeout", metavar="TIME", help="How long running tasks may take to finish.")
-]
-Timers = Annotated[
-    bool, typer.Option("--engine/--no-engine", help="Run the store's timers; only with --store.")
-]
-Reload = Annotated[bool, typer.Option("--reload", help="Start afresh when the app's files change.")]
+DrainTimeout = Annotated[str, option("--drain-timeout TIME", "How long running tasks may take to finish.")]
+Timers = Annotated[bool, option("--engine/--no-engine", "Run the store's timers; only with --store.")]
+Reload = Annotated[bool, option("--reload", "Start afresh when the app's files change.")]
 MetricsAddress = Annotated[
     str | None,
-    typer.Option(
-        "--metrics-address",
-        metavar="HOST:PORT",
-        help="A loopback address that serves /metrics; only with --store, since a server has its own. Of several "
+    option(
+        "--metrics-address HOST:PORT",
+        "A loopback address that serves /metrics; only with --store, since a server has its own. Of several "
         "processes each has the next port. (FF_METRICS_ADDR)",
-        show_default=False,
     ),
 ]
-LogLevel = Annotated[str, typer.Option("--log-level", metavar=LEVELS)]
-LogFormat = Annotated[str, typer.Option("--log-format", metavar=FORMATS)]
+LogLevel = Annotated[str, option(f"--log-level {LEVELS}")]
+LogFormat = Annotated[str, option(f"--log-format {FORMATS}")]
 
 
 async def worker(  # noqa: PLR0913, PLR0917 -- options, each given by name on the command line
@@ -220,7 +178,6 @@ async def worker(  # noqa: PLR0913, PLR0917 -- options, each given by name on th
 
 
 def _metrics_address(given: str | None, *, is_server: bool) -> tuple[str, int] | None:
-    from flowfabric.contract.errors import Misuse
     from flowfabric.server.setting_values import read_metrics_address
 
     if is_server:
@@ -239,8 +196,6 @@ async def open_in_browser(url: str) -> None:
     """Open an address in the user's browser, or say that there is none."""
     import webbrowser
 
-    from flowfabric.cli import output
-
     # In a thread, since some browsers return only when they are closed.
     if not await asyncio.to_thread(webbrowser.open, url):
         output.note(f"no browser is found here: open {url} in one")
@@ -251,7 +206,6 @@ def configure_logs(level: str, style: str, *, first: Any = None) -> tuple[Any, A
 
     Raises: `Misuse` for a level or format there is not.
     """
-    from flowfabric.contract.errors import Misuse
     from flowfabric.telemetry import log
 
     if level not in LEVELS.split("|"):

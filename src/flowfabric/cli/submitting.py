@@ -2,96 +2,59 @@
 
 from __future__ import annotations
 
+import shlex
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
+import msgspec
 import typer
 
-from flowfabric.cli.awaiting import ANSWER_WITHIN_S, Timeout, finish, follow
+from flowfabric.cli import known, output
+from flowfabric.cli.awaiting import ANSWER_WITHIN_S, finish, follow
 from flowfabric.cli.command import Session, connected
 from flowfabric.cli.fitting import check_fits
+from flowfabric.cli.identify import short
+from flowfabric.cli.options import NamespaceName, Timeout, Wait, argument, option
 from flowfabric.cli.reading import JSON_TYPE, read_json, read_payload
 from flowfabric.cli.tasks import show_task
+from flowfabric.contract import ids
+from flowfabric.contract.errors import FlowFabricError, Misuse
+from flowfabric.contract.execution import (
+    ExecutionCreate,
+    ExecutionCreated,
+    ExecutionDescribe,
+    ExecutionSnapshot,
+)
+from flowfabric.contract.ids import DEFAULT_NAMESPACE, ExecutionId
+from flowfabric.contract.policies import ExecutionPolicy
 from flowfabric.deadlines import within
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from flowfabric.client.facade import Client
-    from flowfabric.contract.execution import ExecutionSnapshot
-    from flowfabric.contract.ids import ExecutionId
 
-Kind = Annotated[str | None, typer.Argument(metavar="TASK", help="The task's name.", show_default=False)]
+Kind = Annotated[str | None, argument("TASK", "The task's name.")]
 HelpTask = Annotated[
-    str | None,
-    typer.Option(
-        "--help-task",
-        metavar="TASK",
-        help="Show what a task does and takes, and submit nothing.",
-        show_default=False,
-    ),
+    str | None, option("--help-task TASK", "Show what a task does and takes, and submit nothing.")
 ]
 Input = Annotated[
-    str,
-    typer.Option(
-        "--input", "-i", metavar="JSON", help="The task's arguments: JSON, @FILE, or - for standard input."
-    ),
+    str, option("--input -i JSON", "The task's arguments: JSON, @FILE, or - for standard input.")
 ]
-ContentType = Annotated[
-    str, typer.Option("--content-type", metavar="TYPE", help="Of an input that is not JSON.")
-]
-Key = Annotated[
-    str | None,
-    typer.Option(
-        "--key",
-        metavar="TEXT",
-        help="Idempotency key: the same key again is the same run.",
-        show_default=False,
-    ),
-]
-Lane = Annotated[str | None, typer.Option("--queue", metavar="NAME", show_default=False)]
-Priority = Annotated[
-    int | None, typer.Option("--priority", help="0 to 9000; higher runs first.", show_default=False)
-]
+ContentType = Annotated[str, option("--content-type TYPE", "Of an input that is not JSON.")]
+Key = Annotated[str | None, option("--key TEXT", "Idempotency key: the same key again is the same run.")]
+Lane = Annotated[str | None, option("--queue NAME")]
+Priority = Annotated[int | None, option("--priority", "0 to 9000; higher runs first.")]
 FairnessKey = Annotated[
-    str | None,
-    typer.Option(
-        "--fairness-key",
-        metavar="TEXT",
-        help="Such as a customer's id: runs of different keys take turns.",
-        show_default=False,
-    ),
+    str | None, option("--fairness-key TEXT", "Such as a customer's id: runs of different keys take turns.")
 ]
-Weight = Annotated[
-    float | None,
-    typer.Option("--weight", help="Turns that its key gets for one of another key.", show_default=False),
-]
-Tags = Annotated[
-    list[str] | None,
-    typer.Option("--tag", metavar="KEY=VALUE", help="Such as app.customer=acme; may be repeated."),
-]
-Delay = Annotated[
-    str | None,
-    typer.Option(
-        "--delay", metavar="TIME", help="Not before so long from now, such as 10m.", show_default=False
-    ),
-]
-Deadline = Annotated[
-    str | None,
-    typer.Option("--deadline", metavar="TIME", help="It expires so long from now.", show_default=False),
-]
-Policy = Annotated[
-    str | None,
-    typer.Option(
-        "--policy", metavar="JSON", help='Such as {"retry_policy": {"max_retries": 5}}.', show_default=False
-    ),
-]
-NamespaceName = Annotated[str, typer.Option("--namespace", metavar="NAME", help="The tenant.")]
-Tail = Annotated[bool, typer.Option("--tail", "-t", help="Show its output live, then its result.")]
+Weight = Annotated[float | None, option("--weight", "Turns that its key gets for one of another key.")]
+Tags = Annotated[list[str] | None, option("--tag KEY=VALUE", "Such as app.customer=acme; may be repeated.")]
+Delay = Annotated[str | None, option("--delay TIME", "Not before so long from now, such as 10m.")]
+Deadline = Annotated[str | None, option("--deadline TIME", "It expires so long from now.")]
+Policy = Annotated[str | None, option("--policy JSON", 'Such as {"retry_policy": {"max_retries": 5}}.')]
+Tail = Annotated[bool, option("--tail -t", "Show its output live, then its result.")]
 Unchecked = Annotated[
-    bool,
-    typer.Option("--unchecked", help="Take an input that does not fit what workers say the task takes now."),
+    bool, option("--unchecked", "Take an input that does not fit what workers say the task takes now.")
 ]
-Wait = Annotated[bool, typer.Option("--wait", "-w", help="Wait for its end and show its result.")]
 
 
 def add(app: typer.Typer, panel: str) -> None:
@@ -123,12 +86,7 @@ async def submit(  # noqa: PLR0913, PLR0917 -- options, each given by name on th
     help_task: HelpTask = None,
 ) -> int | None:
     """Submit a task and print the id of its run."""
-    from flowfabric.cli import output
-    from flowfabric.cli.identify import short
     from flowfabric.client.durations import milliseconds
-    from flowfabric.contract import ids
-    from flowfabric.contract.errors import Misuse
-    from flowfabric.contract.execution import ExecutionCreate, ExecutionCreated
 
     if help_task is not None:
         await show_task(session, help_task, namespace)
@@ -193,8 +151,6 @@ def read_pairs(pairs: list[str], option: str) -> dict[str, str]:
 
     Raises: `Misuse` for one without an equals sign.
     """
-    from flowfabric.contract.errors import Misuse
-
     found: dict[str, str] = {}
     for pair in pairs:
         key, equals, value = pair.partition("=")
@@ -206,10 +162,6 @@ def read_pairs(pairs: list[str], option: str) -> dict[str, str]:
 
 def _with_input(kind: str, given: Sequence[str]) -> str:
     """Write arguments as they are to be given: each `NAME=VALUE`, or JSON."""
-    import shlex
-
-    import msgspec
-
     found: dict[str, Any] = {}
     for name, equals, value in (each.partition("=") for each in given):
         if not (equals and name.isidentifier()):
@@ -224,11 +176,6 @@ def _with_input(kind: str, given: Sequence[str]) -> str:
 def _read_policy(text: str | None) -> Any:
     if text is None:
         return None
-    import msgspec
-
-    from flowfabric.contract.errors import Misuse
-    from flowfabric.contract.policies import ExecutionPolicy
-
     data = read_json(text, "--policy", example='{"retry_policy": {"max_retries": 5}}')
     try:
         return msgspec.json.decode(data, type=ExecutionPolicy)
@@ -256,10 +203,6 @@ async def say_if_unknown(session: Session, client: Client, execution_id: Executi
     if session.as_json:
         return
 
-    from flowfabric.cli import output
-    from flowfabric.contract.errors import FlowFabricError
-    from flowfabric.contract.execution import ExecutionDescribe
-
     try:
         async with within(ANSWER_WITHIN_S):
             snapshot = await client.stores.execution.describe(ExecutionDescribe(execution_id=execution_id))
@@ -272,9 +215,6 @@ async def say_if_unknown(session: Session, client: Client, execution_id: Executi
 
 async def _what_is_missing(client: Client, snapshot: ExecutionSnapshot) -> str | None:
     """Say what somebody has to do before the work can run, with what may have been meant instead."""
-    from flowfabric.cli import known
-    from flowfabric.contract.ids import DEFAULT_NAMESPACE
-
     waiting = snapshot.waiting
     if waiting is None:
         return None

@@ -6,11 +6,17 @@ import shlex
 import time
 from typing import TYPE_CHECKING, Final
 
+from flowfabric.cli import output
+from flowfabric.cli.identify import short
+from flowfabric.contract.errors import FlowFabricError
+from flowfabric.contract.execution import ExecutionSnapshot
+from flowfabric.contract.relations import called_by
+from flowfabric.contract.states import BlockingReason, PublicState
+from flowfabric.contract.step import Journal, StepInfo, StepList
+from flowfabric.contract.suspension import WaitpointInfo
+
 if TYPE_CHECKING:
     from flowfabric.client.facade import Client
-    from flowfabric.contract.execution import ExecutionSnapshot
-    from flowfabric.contract.step import Journal, StepInfo
-    from flowfabric.contract.suspension import WaitpointInfo
 
 STEPS_SHOWN: Final = 10
 
@@ -19,10 +25,6 @@ async def with_steps(
     client: Client, snapshot: ExecutionSnapshot, facts: list[tuple[str, str]]
 ) -> list[tuple[str, str]]:
     """Return the names and values of `describe`, with what the run keeps and, if it is suspended, waits for."""
-    from flowfabric.contract.errors import FlowFabricError
-    from flowfabric.contract.states import PublicState
-    from flowfabric.contract.step import StepList
-
     if snapshot.current_attempt is None:
         return facts
     is_suspended = snapshot.public_state is PublicState.SUSPENDED
@@ -49,10 +51,6 @@ async def with_steps(
 
 
 def _waits(snapshot: ExecutionSnapshot, journal: Journal) -> list[tuple[str, str]]:
-    from flowfabric.cli.identify import short
-    from flowfabric.contract.relations import called_by
-    from flowfabric.contract.states import BlockingReason
-
     now_ms = time.time_ns() // 1_000_000
     over = {step.name for step in journal.steps}
     open_ones = [
@@ -78,9 +76,6 @@ def _waits(snapshot: ExecutionSnapshot, journal: Journal) -> list[tuple[str, str
 
 
 def _waitpoint(waitpoint: WaitpointInfo, now_ms: int) -> str:
-    from flowfabric.cli import output
-    from flowfabric.contract.relations import called_by
-
     call = called_by(waitpoint.key)
     what = waitpoint.key if call is None else f"{call}, which it has called"
     text = f"{what}, since {output.ago(waitpoint.created_at_ms, now_ms)}"

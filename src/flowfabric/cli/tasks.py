@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+import json
+from typing import Any, Final
 
-if TYPE_CHECKING:
-    from flowfabric.cli.command import Session
+import msgspec
+
+from flowfabric.cli import output
+from flowfabric.cli.command import Session
+from flowfabric.contract import ids
+from flowfabric.contract.worker import TaskRead
+from flowfabric.telemetry.printable import printable
 
 _WORDS: Final = {
     "string": "text",
@@ -18,13 +24,6 @@ _WORDS: Final = {
 
 async def show_task(session: Session, kind: str, namespace: str) -> None:
     """Print what workers published about a task."""
-    import msgspec
-
-    from flowfabric.cli import output
-    from flowfabric.contract import ids
-    from flowfabric.contract.worker import TaskRead
-    from flowfabric.telemetry.printable import printable
-
     client = await session.client()
     task = await client.stores.worker.read_task(
         TaskRead(namespace=ids.Namespace(namespace), kind=ids.Kind(kind))
@@ -55,8 +54,6 @@ async def show_task(session: Session, kind: str, namespace: str) -> None:
 
 def written(value: object) -> str:
     """Write a value as people type it."""
-    import json
-
     return json.dumps(value, ensure_ascii=False)
 
 

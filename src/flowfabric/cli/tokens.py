@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import os
+from datetime import UTC, datetime, timedelta
 from typing import Annotated
 
 import typer
 
+from flowfabric.cli import output
 from flowfabric.cli.command import Session, plain
+from flowfabric.cli.options import argument, option
+from flowfabric.contract.errors import Misuse
 
 Names = list[str] | None
 
@@ -21,50 +26,34 @@ def add(app: typer.Typer, panel: str) -> None:
 async def new(
     session: Session,
     name: Annotated[
-        str,
-        typer.Argument(
-            metavar="NAME", help="The person or program that gets it; histories and the audit log show it."
-        ),
+        str, argument("NAME", "The person or program that gets it; histories and the audit log show it.")
     ],
-    allow: Annotated[
-        str, typer.Option("--allow", metavar="SCOPES", help="Its scopes, such as read+submit.")
-    ] = "read",
+    allow: Annotated[str, option("--allow SCOPES", "Its scopes, such as read+submit.")] = "read",
     namespace: Annotated[
-        Names,
-        typer.Option(metavar="NAME", help="Good for this tenant alone; may be repeated.", show_default=False),
+        Names, option("--namespace NAME", "Good for this tenant alone; may be repeated.")
     ] = None,
     task: Annotated[
-        Names,
-        typer.Option(
-            metavar="NAME",
-            help="Good for this task alone, such as invoice.*; may be repeated.",
-            show_default=False,
-        ),
+        Names, option("--task NAME", "Good for this task alone, such as invoice.*; may be repeated.")
     ] = None,
     until: Annotated[
-        str | None,
-        typer.Option(
-            metavar="TIME", help="Refused from then on: 2027-01-31, or 30d from now.", show_default=False
-        ),
+        str | None, option("--until TIME", "Refused from then on: 2027-01-31, or 30d from now.")
     ] = None,
     file: Annotated[
         str | None,
-        typer.Option(
-            metavar="FILE",
-            help="Add it to this file of tokens (FF_API_TOKEN_FILE); a server that runs reads it by itself.",
-            show_default=False,
+        option(
+            "--file FILE",
+            "Add it to this file of tokens (FF_API_TOKEN_FILE); a server that runs reads it by itself.",
         ),
     ] = None,
 ) -> None:
     """Make a token, and show it once. The server's entry holds a hash, which does not give the token away."""
     from secrets import token_urlsafe
 
-    from flowfabric.cli import output
     from flowfabric.server.tokens import HASHED, digest_of, read_token
 
     secret = token_urlsafe(32)
     options = {"namespace": "+".join(namespace or ()), "task": "+".join(task or ()), "until": _instant(until)}
-    said = "".join(f" {option}={value}" for option, value in options.items() if value)
+    said = "".join(f" {key}={value}" for key, value in options.items() if value)
     entry = f"{name}:{allow.replace(',', '+')}:{HASHED}{digest_of(secret).hex()}{said}"
     read_token("the token", entry)
     if file is not None:
@@ -79,8 +68,6 @@ async def new(
 
 def _instant(text: str | None) -> str:
     """Return an instant as entries have it; a duration counts from now."""
-    from datetime import UTC, datetime, timedelta
-
     from flowfabric.client.durations import milliseconds
 
     if not text or not text[-1].isalpha() or text[-1] in "zZ":
@@ -90,10 +77,6 @@ def _instant(text: str | None) -> str:
 
 def _append(file: str, entry: str) -> None:
     """Add a line to a file that only its owner can read. What it held stays, whatever happens."""
-    import os
-
-    from flowfabric.contract.errors import Misuse
-
     try:
         descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
         with os.fdopen(descriptor, "r+b") as opened:

@@ -8,6 +8,9 @@ from typing import Annotated, Final
 import typer
 
 from flowfabric.cli.command import Session, plain
+from flowfabric.cli.commands import NAME
+from flowfabric.cli.options import argument
+from flowfabric.contract.errors import Misuse
 
 SHELLS: Final = ("bash", "zsh", "fish")
 
@@ -20,18 +23,14 @@ def add(app: typer.Typer, panel: str) -> None:
 
 async def completion(
     session: Session,
-    shell: Annotated[
-        str, typer.Argument(help="bash, zsh or fish. Default: the shell in SHELL.", metavar="[SHELL]")
-    ] = "",
+    shell: Annotated[str, argument("[SHELL]", "bash, zsh or fish. Default: the shell in SHELL.")] = "",
 ) -> None:
     """Print the completion script of a shell: `source <(flowfabric completion bash)`."""
     from typer.completion import (
         get_completion_script,  # pyright: ignore[reportPrivateImportUsage] -- what typer's own option calls
     )
 
-    from flowfabric.cli.commands import NAME
     from flowfabric.cli.root import COMPLETE_VARIABLE
-    from flowfabric.contract.errors import Misuse
 
     name = shell or os.path.basename(os.environ.get("SHELL", ""))  # noqa: PTH119 -- a name, no file is touched
     if name not in SHELLS:
@@ -48,13 +47,8 @@ async def version(session: Session) -> None:
     import sqlite3
 
     from flowfabric import __version__
-    from flowfabric.cli import output
 
-    if session.as_json:
-        output.document(
-            {"flowfabric": __version__, "python": platform.python_version(), "sqlite": sqlite3.sqlite_version}
-        )
-        return
-    output.line(
-        f"flowfabric {__version__} (Python {platform.python_version()}, SQLite {sqlite3.sqlite_version})"
+    session.show_line(
+        {"flowfabric": __version__, "python": platform.python_version(), "sqlite": sqlite3.sqlite_version},
+        f"flowfabric {__version__} (Python {platform.python_version()}, SQLite {sqlite3.sqlite_version})",
     )

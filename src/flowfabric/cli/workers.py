@@ -7,10 +7,12 @@ from typing import Annotated
 
 import typer
 
+from flowfabric.cli import known, output
 from flowfabric.cli.command import Session, connected
+from flowfabric.cli.options import NamespaceName, argument, option
 from flowfabric.contract.errors import Refused
-
-NamespaceName = Annotated[str, typer.Option("--namespace", metavar="NAME", help="The tenant.")]
+from flowfabric.contract.ids import Namespace, WorkerInstance
+from flowfabric.contract.worker import WorkerMarkDead
 
 
 class WorkerNotFound(Refused):
@@ -32,14 +34,10 @@ async def workers_list(session: Session, namespace: NamespaceName = "default") -
 
     STUCK counts tasks that were told to stop and run on; the worker's log names them.
     """
-    from flowfabric.cli import known, output
-
     found = await known.read_workers(await session.client(), namespace)
-    if session.as_json:
-        output.document({"workers": found, "next_cursor": None})
-        return
     now_ms = time.time_ns() // 1_000_000
-    output.table(
+    session.show_table(
+        {"workers": found, "next_cursor": None},
         ("INSTANCE", "WORKER", "STATE", "LEASES", "STUCK", "QUEUES", "TASKS", "CAPABILITIES", "HEARTBEAT"),
         [
             (
@@ -61,17 +59,11 @@ async def workers_list(session: Session, namespace: NamespaceName = "default") -
 
 async def mark_dead(
     session: Session,
-    instance: Annotated[str, typer.Argument(metavar="INSTANCE", help="As `workers list` shows it.")],
+    instance: Annotated[str, argument("INSTANCE", "As `workers list` shows it.")],
     namespace: NamespaceName = "default",
-    reason: Annotated[
-        str, typer.Option("--reason", metavar="TEXT", help="Kept in the leases' history.")
-    ] = "marked_dead",
+    reason: Annotated[str, option("--reason TEXT", "Kept in the leases' history.")] = "marked_dead",
 ) -> None:
     """Declare a worker instance dead: its leases expire at once, and others take over its runs."""
-    from flowfabric.cli import known, output
-    from flowfabric.contract.ids import Namespace, WorkerInstance
-    from flowfabric.contract.worker import WorkerMarkDead
-
     client = await session.client()
     reply = await client.stores.worker.mark_dead(
         WorkerMarkDead(
@@ -84,8 +76,5 @@ async def mark_dead(
             f"there is no worker {instance}{known.suggest(instance, names)}",
             next="`flowfabric workers list` shows the instances; those that stop or are marked dead leave it",
         )
-    if session.as_json:
-        output.document(reply)
-        return
     said = "marked dead" if reply.status == "marked" else "was not registered"
-    output.line(f"{instance}: {said}; {reply.leases_expired} leases expired")
+    session.show_line(reply, f"{instance}: {said}; {reply.leases_expired} leases expired")

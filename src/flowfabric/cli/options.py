@@ -1,0 +1,27 @@
+"""Declaring options and arguments as they are typed, and the ones that several commands share."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import typer
+
+
+def option(usage: str, about: str | None = None, **more: Any) -> Any:
+    """Declare an option by its names and, unless it is a switch or a number, its value: `"--input -i JSON"`."""
+    names = [word for word in usage.split() if word.startswith("-")]
+    value = next((word for word in usage.split() if word not in names), None)
+    return typer.Option(*names, metavar=value, help=about, **more)
+
+
+def argument(name: str, about: str, **more: Any) -> Any:
+    """Declare an argument by the name that help shows."""
+    return typer.Argument(metavar=name, help=about, **more)
+
+
+Id = Annotated[str, argument("ID", "May be shortened.")]
+NamespaceName = Annotated[str, option("--namespace NAME", "The tenant.")]
+Cursor = Annotated[str | None, option("--cursor TEXT", "Go on where a page ended.")]
+Limit = Annotated[int, option("--limit -n", "How many to show.", min=1)]
+Timeout = Annotated[str | None, option("--timeout TIME", "Give up after so long, such as 90s or 5m.")]
+Wait = Annotated[bool, option("--wait -w", "Wait for its end and show its result.")]
