@@ -1,4 +1,4 @@
-"""`flowfabric approvals`, `approve`, `reject`, `link` and `signal`: what waits for people, and answering it."""
+"""`flowfabric approvals`, `approve`, `reject`, `link` and `signal`: list waiting runs and answer them."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ if TYPE_CHECKING:
     from flowfabric.client.facade import Client
 
 CLI: Final = "cli"
-"""Who decides where nobody says so."""
+"""The default name of the deciding person."""
 ABOUT_SHOWN: Final = 60
-"""So many characters of what is to be approved are listed."""
+"""Characters of an approval's subject shown in lists."""
 
 Key = Annotated[str | None, argument("[KEY]", "The name of the question, if the run asks several.")]
 Reason = Annotated[str, option("--reason TEXT", "The run gets it.")]
@@ -166,7 +166,7 @@ async def signal(
     execution_id: Id,
     key: Annotated[str, argument("KEY", "The name that the run waits under.")],
     name: Annotated[str, option("--name TEXT", "Of the signal.")] = "",
-    who: Annotated[str, option("--as NAME", "The sender, where the server's tokens have no names.")] = "",
+    sender: Annotated[str, option("--as NAME", "The sender, where the server's tokens have no names.")] = "",
     input_text: Annotated[str, option("--input -i JSON", "JSON, @FILE, or - for standard input.")] = "null",
     idempotency_key: Annotated[
         str | None, option("--idempotency-key KEY", "Sending it again under this key changes nothing.")
@@ -186,10 +186,10 @@ async def signal(
             name=name,
             payload=payload,
             idempotency_key=idempotency_key,
-            actor=who or CLI,
+            actor=sender or CLI,
         ),
     )
-    _tell(session, whole, f"{key} has the signal", reply)
+    _show_delivery(session, whole, f"{key} has the signal", reply)
     if isinstance(reply, SignalAccepted) and (hint := said_of(key, reply)):
         output.note(printable(f"it is kept for later: {hint}"))
 
@@ -223,13 +223,13 @@ async def _decide(
     if not session.as_json and not (isinstance(reply, SignalAccepted) and reply.resumed):
         person = await decided_before(client.stores, whole, reply.signal_id)
         if person is not None:
-            said = (
+            warning = (
                 f"{person} had {decision} {waitpoint.key} before, and counts once: somebody else decides, too"
             )
-            output.line(printable(f"{short(whole)}: {said}"))
+            output.line(printable(f"{short(whole)}: {warning}"))
             output.note("next: `flowfabric approvals` shows who has approved, and how many have to")
             return
-    _tell(session, whole, f"{waitpoint.key} is {decision}", reply)
+    _show_delivery(session, whole, f"{waitpoint.key} is {decision}", reply)
 
 
 async def _read_about(
@@ -240,7 +240,7 @@ async def _read_about(
     return found.waitpoint, found.about
 
 
-def _tell(
+def _show_delivery(
     session: Session, execution_id: ExecutionId, text: str, reply: SignalAccepted | SignalDuplicate
 ) -> None:
     goes_on = isinstance(reply, SignalAccepted) and reply.resumed
@@ -286,7 +286,7 @@ async def _rows(client: Client, info: SuspensionInfo) -> list[dict[str, Any]]:
 
 
 async def _approved(client: Client, info: SuspensionInfo) -> dict[str, list[str]]:
-    """Return who has approved so far, by the waitpoints' keys."""
+    """Return the approvers so far, by the waitpoints' keys."""
     found: dict[str, list[str]] = {}
     if not any(waitpoint.signals for waitpoint in info.waitpoints):
         return found

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 ANSWERED_TOO_SOON_S: Final = 0.05
 ANSWER_WITHIN_S: Final = 5.0
-"""So long a command waits for an answer that it can do without: the last one, after its time limit, is such."""
+"""How long a command waits for an optional answer, such as the last one after its time limit."""
 
 
 def add(app: typer.Typer, panel: str) -> None:

@@ -1,4 +1,4 @@
-"""`flowfabric budget`: define budgets, change them while work waits, see who spends."""
+"""`flowfabric budget`: define budgets, change them while runs wait, see their usage."""
 
 from __future__ import annotations
 
@@ -53,13 +53,13 @@ def add(app: typer.Typer, panel: str) -> None:
     app.add_typer(group, name="budget", rich_help_panel=panel)
 
 
-def amounts(given: Iterable[str] | None, option: str) -> dict[str, int]:
+def amounts(texts: Iterable[str] | None, option: str) -> dict[str, int]:
     """Read amounts by dimension, such as `tokens=1000`.
 
     Raises: `Misuse`.
     """
     found: dict[str, int] = {}
-    for text in given or ():
+    for text in texts or ():
         dimension, _, number = text.partition("=")
         if not dimension or not number.isdecimal():
             raise Misuse(

@@ -93,7 +93,7 @@ async def replay(
             reply = await client.run(whole).replay(
                 actor="cli", expected_replay_count=before.replay_count, from_step=from_step
             )
-        except ReplayUpstreamsFirst as error:  # what helps is in its flow
+        except ReplayUpstreamsFirst as error:  # the next step names its workflow
             raise ReplayUpstreamsFirst(execution_id=before.flow_id or whole) from error
     if session.as_json:
         output.document(reply)

@@ -74,10 +74,10 @@ async def _payloads(client: Client, snapshot: ExecutionSnapshot) -> list[tuple[s
     name = short(snapshot.execution_id)
     reading = ExecutionReadContext(execution_id=snapshot.execution_id, in_parts=True)
     found: list[tuple[str, str]] = []
-    if snapshot.lane != FLOW_LANE:  # what a flow has there is its own affair
-        given = (await client.stores.execution.read_context(reading)).input
+    if snapshot.lane != FLOW_LANE:  # a workflow's input is internal
+        payload_in = (await client.stores.execution.read_context(reading)).input
         whole = f"flowfabric admin execution read-context --execution-id {name}"
-        found.append(("input", _excerpt(given, whole)))
+        found.append(("input", _excerpt(payload_in, whole)))
     if snapshot.public_state is PublicState.COMPLETED:
         end = await client.stores.execution.read_result(
             ExecutionReadResult(execution_id=snapshot.execution_id, in_parts=True)

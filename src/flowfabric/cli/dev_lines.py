@@ -1,4 +1,4 @@
-"""What `flowfabric dev` prints while it runs: what people did and what went wrong, a line each.
+"""The log of `flowfabric dev`: one line for each action of a person and each failure.
 
 The rest of a log is for production. Audit entries are in the store, and tracebacks with the run.
 """
@@ -18,9 +18,9 @@ from flowfabric.contract.backend import Backend
 from flowfabric.contract.change import ChangeName, ChangeRead
 
 AT_ONCE_MAX: Final = 20
-"""So many submitted runs have a line each; of more at once there is the number."""
+"""Up to this many submitted runs get a line each; larger batches get a count."""
 _PLACE: Final = re.compile(r'^ *File "(.+)", line (\d+)', re.MULTILINE)
-_UNSAID: Final = frozenset({"digest", "source", "waitpoint_id", "namespace"})
+_HIDDEN: Final = frozenset({"digest", "source", "waitpoint_id", "namespace"})
 """Fields of audit entries that say nothing to people."""
 _WORDS: Final = {"lane": "queue", "execution": "run", "flow": "workflow", "signal": "answer"}
 
@@ -54,19 +54,19 @@ def in_lines(_logger: Any, method: str, event: MutableMapping[str, Any]) -> Muta
 
 
 def _audited(event: MutableMapping[str, Any]) -> str:
-    """Say who did what: `queue set state: default paused`."""
+    """Describe an audit entry: `queue set state: default paused`."""
     concept, _, verb = str(event.get("operation", "")).partition(".")
     about: dict[str, str] = event.get("about") or {}
     if verb == "decide" and event.get("outcome") == "ok":
         return f"{short(about['execution_id'])} {about.get('name') or 'answered'}"
-    said = [
+    subjects = [
         short(value) if name == "execution_id" else value
         for name, value in about.items()
-        if name not in _UNSAID and name != "actor"
+        if name not in _HIDDEN and name != "actor"
     ]
     by = f" by {event['actor']}" if event.get("actor") else ""
     failed = "" if event.get("outcome") == "ok" else f": refused, {event.get('outcome')}"
-    return f"{_WORDS.get(concept, concept)} {verb.replace('_', ' ')}: {' '.join(said)}{by}{failed}"
+    return f"{_WORDS.get(concept, concept)} {verb.replace('_', ' ')}: {' '.join(subjects)}{by}{failed}"
 
 
 def _place_in(traceback: str) -> str:

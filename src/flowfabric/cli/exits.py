@@ -38,7 +38,7 @@ class WorkFailed(FlowFabricError):
 
 
 MALFORMED: Final = frozenset({400, 413, 415, 422})
-"""HTTP statuses of refusals that say the request itself is wrong: the caller's mistake, whoever noticed it."""
+"""HTTP statuses of a malformed request: the caller's mistake, whether client or server noticed it."""
 
 WORK_CODES: Final = frozenset(
     {"work_failed", "task_failed", "task_cancelled", "task_expired", "task_skipped"}
@@ -105,7 +105,7 @@ def next_step(error: FlowFabricError, command: str = "flowfabric") -> str:
     step = error.details.get("next") or NEXT_STEPS.get(error.code)
     if not isinstance(step, str):
         if isinstance(error, Unavailable) and "url" not in error.details:
-            # A client names the server that it does not reach: one that answers said this, or the store itself.
+            # A client names the server that it cannot reach; without a URL the store itself is unreachable.
             return STORE_UNREACHABLE
         step = NEXT_STEP_BY_STATUS[status_of(error)].format(command=command)
     named = error.details.get("execution_id")

@@ -1,4 +1,4 @@
-"""`flowfabric watch`: what happens to runs, as it happens."""
+"""`flowfabric watch`: changes of runs, live."""
 
 from __future__ import annotations
 
@@ -83,6 +83,6 @@ def about(change: Change) -> str:
             parts.append(f"{execution.failure.category}: {execution.failure.message}")
     if signal is not None:
         call = called_by(signal.waitpoint)
-        said = f"{signal.waitpoint}: {signal.name or 'a signal'} by {signal.source}"
-        parts.append(said if call is None else f"its call {call} has ended")
+        delivery = f"{signal.waitpoint}: {signal.name or 'a signal'} by {signal.source}"
+        parts.append(delivery if call is None else f"its call {call} has ended")
     return "  ".join(" ".join(printable(part).split()) for part in parts)

@@ -1,7 +1,7 @@
 """Whether an input fits what workers published about its task, so that a mistake is found before work is submitted.
 
 What must stay true: only what no handler of these types takes is refused. Models of pydantic read text as numbers, and
-more, so nothing is said of what is in them; their schemas have a title for each field.
+more, so their fields are not checked; their schemas have a title for each field.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ async def check_fits(client: Client, namespace: str, kind: str, payload: Payload
     command = TaskRead(namespace=ids.Namespace(namespace), kind=ids.Kind(kind))
     try:
         task = await client.stores.worker.read_task(command)
-    except Refused:  # nobody has published it, or not for whoever asks
+    except Refused:  # the task is unpublished, or hidden from this token
         return
     if not task.input_schema:
         return
@@ -63,9 +63,9 @@ def misfit(value: Any, schema: dict[str, Any], types: dict[str, Any], where: str
         return misfit(value, types.get(schema["$ref"].rpartition("/")[2], {}), types, where)
     if "anyOf" in schema:
         found = [misfit(value, each, types, where) for each in schema["anyOf"]]
-        return None if None in found else _told(value, schema, types, where)
+        return None if None in found else _mismatch(value, schema, types, where)
     if "enum" in schema:
-        return None if value in schema["enum"] else _told(value, schema, types, where)
+        return None if value in schema["enum"] else _mismatch(value, schema, types, where)
     kind = schema.get("type")
     fields: dict[str, Any] = schema.get("properties", {})
     is_read_otherwise = "format" in schema or ("title" in schema and kind != "object")
@@ -74,7 +74,7 @@ def misfit(value: Any, schema: dict[str, Any], types: dict[str, Any], where: str
     if not isinstance(kind, str) or kind not in _KINDS:
         return None
     if not _is_of(value, kind):
-        return _told(value, schema, types, where)
+        return _mismatch(value, schema, types, where)
     if kind == "object" and (wrong := _names(value, schema, where)) is not None:
         return wrong
     for at, each, of in _parts(value, schema, where):
@@ -120,5 +120,5 @@ def _names(value: dict[str, Any], schema: dict[str, Any], where: str) -> str | N
     return f"it lacks {', '.join(missing)}{inside}" if missing else None
 
 
-def _told(value: Any, schema: dict[str, Any], types: dict[str, Any], where: str) -> str:
+def _mismatch(value: Any, schema: dict[str, Any], types: dict[str, Any], where: str) -> str:
     return f"{where or 'it'} is {clip(written(value))}, and should be {type_word(schema, types)}"

@@ -1,4 +1,4 @@
-"""The tree of a workflow as lines of text: who does what, what it waits for, and why something did not succeed."""
+"""The tree of a workflow as lines of text: each member's state, its waits, and the cause of its failure."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LABEL_MAX: Final = 40
 """Longer names are cut."""
 WHY_MAX: Final = 160
 NAMED_MAX: Final = 3
-"""So many of what a member waits for are named."""
+"""How many upstreams of a member are named."""
 _GUIDES: Final = (("├─ ", "└─ ", "│  "), ("|- ", "`- ", "|  "))
 
 Cells = tuple[str, str, str, str]
@@ -62,8 +62,8 @@ def show(tree: Members, now_ms: int, *, everything: bool = False) -> None:
 def member_line(tree: Members, member: MemberInfo, now_ms: int) -> str:
     """Tell of one member."""
     name = _line(label_of((member,)), LABEL_MAX)
-    said = _line("; ".join(why(tree, member, _losers(tree), now_ms)), WHY_MAX)
-    return f"{short(member.execution.execution_id)}  {name}  {state_of(member.execution)}  {said}".rstrip()
+    note = _line("; ".join(why(tree, member, _losers(tree), now_ms)), WHY_MAX)
+    return f"{short(member.execution.execution_id)}  {name}  {state_of(member.execution)}  {note}".rstrip()
 
 
 def counted(counts: Mapping[str, int]) -> str:
@@ -116,7 +116,7 @@ def _line(text: str, most: int) -> str:
     return text if len(text) <= most else f"{text[: most - 3]}..."
 
 
-# What there is to say -----------------------------------------------------------------------------------------------
+# Notes on members ---------------------------------------------------------------------------------------------------
 
 
 def _about(tree: Members, row: Row, losers: dict[ExecutionId, str], now_ms: int) -> tuple[str, str, str]:
@@ -135,8 +135,8 @@ def why(tree: Members, member: MemberInfo, losers: dict[ExecutionId, str], now_m
     execution = member.execution
     state = execution.public_state
     if execution.failure is not None and state is not PublicState.COMPLETED:
-        said = f"{execution.failure.category}: {execution.failure.message}"
-        yield said if state in ENDED_BADLY else f"tried before: {said}"
+        note = f"{execution.failure.category}: {execution.failure.message}"
+        yield note if state in ENDED_BADLY else f"tried before: {note}"
     if state is PublicState.SKIPPED:
         yield _in_vain(tree, member)
     elif state is PublicState.CANCELLED and execution.execution_id in losers:

@@ -1,7 +1,7 @@
 """A workflow and all that is part of it, as far as it was read: kept up to date by changes, and shown in groups.
 
 Nothing is read again for a change. Workflows have up to 10,000 members, so many of one kind are shown as one group,
-with those that did not succeed by themselves.
+and its failed members are listed singly.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from flowfabric.client.facade import Client
 
 GROUPED_FROM: Final = 5
-"""So many parts of one kind are a group, ..."""
+"""This many members of one task form a group, ..."""
 TOGETHER_MAX: Final = 12
 """... if there are more parts than this beside each other."""
 SHOWN_MAX: Final = 5
@@ -36,7 +36,7 @@ SHOWN_MAX: Final = 5
 ROWS_MAX: Final = 40
 """Rows under one parent."""
 OPENED_MAX: Final = 100
-"""Of so many members that have parts of their own, those are read."""
+"""How many nested workflows and calling members are read."""
 EXPLAINED_MAX: Final = 5
 ENDED_BADLY: Final = (PublicState.FAILED, PublicState.EXPIRED)
 ENDED: Final = frozenset({*ENDED_BADLY, PublicState.COMPLETED, PublicState.CANCELLED, PublicState.SKIPPED})
@@ -54,26 +54,26 @@ class Row(msgspec.Struct, frozen=True):
 
 
 class Members:
-    """What is part of a run, by parent, in the order in which it was added."""
+    """The members of a run, by parent, in the order in which they were added."""
 
     def __init__(self, root: ExecutionId) -> None:
         self.root: ExecutionId = root
         self.members: dict[ExecutionId, MemberInfo] = {}
         self.within: dict[ExecutionId, list[ExecutionId]] = {root: []}
-        """Members by parent, of those whose parts were read."""
+        """Members by parent, for the parents that were read."""
         self.reasons: dict[tuple[str, str], str] = {}
-        """Why members of a kind and queue do not run that could, as far as that was asked."""
+        """Why eligible members do not run, by task and queue; `explain` fills it."""
 
     # Reading ------------------------------------------------------------------------------------------------------
 
     async def read_all(self, client: Client) -> None:
-        """Read the members, and what is part of those."""
+        """Read the members, at every depth."""
         left = [self.root]
         for parent in left:
             left += await self.read_on(client, parent)
 
     async def read_on(self, client: Client, parent: ExecutionId) -> list[ExecutionId]:
-        """Read the members of a parent that are not known yet; return those with parts that are to be read."""
+        """Read a parent's new members; return the members whose own members are to be read."""
         known = self.within.setdefault(parent, [])
         opened: list[ExecutionId] = []
         cursor: str | None = str(len(known))
@@ -90,7 +90,7 @@ class Members:
         return opened
 
     async def explain(self, client: Client) -> None:
-        """Find out why members do not run that could: one of each kind and queue is asked, as the others wait alike."""
+        """Find out why eligible members do not run: one of each task and queue stands for the others."""
         waiting = {
             (member.execution.kind, member.execution.lane): member.execution.execution_id
             for member in self.members.values()
@@ -103,7 +103,7 @@ class Members:
                     self.reasons[group] = found.waiting.message
 
     async def read_edges(self, client: Client) -> None:
-        """Read also those upstreams of members that lists leave out, because they are many."""
+        """Read the upstreams that lists leave out when there are many."""
         for execution_id, member in list(self.members.items()):
             found = list(member.upstreams)
             cursor = str(len(found)) if len(found) < member.upstream_count else None
@@ -170,7 +170,7 @@ class Tree(Members):
 
     @classmethod
     async def read(cls, client: Client, flow_id: ExecutionId) -> Tree:
-        """Read a workflow, its members, and what is part of those."""
+        """Read a workflow and its members, at every depth."""
         tree = cls(await client.stores.flow.describe(FlowDescribe(flow_id=flow_id)))
         await tree.read_all(client)
         return tree
@@ -195,7 +195,7 @@ class Tree(Members):
             return False
         if parent in self.within or len(self.within) <= OPENED_MAX:
             left = [ExecutionId(parent)]
-            for each in left:  # what was added with it may have parts, too
+            for each in left:  # members added with it may have members, too
                 left += await self.read_on(client, each)
         return True
 

@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from flowfabric.client.facade import Client
 
 DRAWN_A_SECOND: Final = 4
-MEMBERS_TOLD: Final = 50
-"""Of larger workflows only numbers are written where lines stay, and who failed."""
+MEMBERS_LISTED_MAX: Final = 50
+"""For larger workflows a log gets only counts and failed members."""
 NUMBERS_EVERY_S: Final = 5.0
 LAST_ONES_S: Final = 1.0
 """When a workflow ends early, its members follow it; so long they are waited for."""
@@ -79,7 +79,7 @@ async def _watch(session: Session, client: Client, flow_id: ExecutionId) -> None
         if following.missed:
             shown.tree = await Tree.read(client, flow_id)
         if await shown.tree.follow(client, change):
-            shown.tell(change, following.cursor)
+            shown.write_change(change, following.cursor)
 
     with shown.live():
         shown.begin()
@@ -131,7 +131,7 @@ class _Following:
 
 
 class _Shown:
-    """What is on the terminal, or was written, of a tree."""
+    """The display of a tree: live on a terminal, otherwise as lines."""
 
     def __init__(self, session: Session, tree: Tree) -> None:
         self.tree: Tree = tree
@@ -161,7 +161,7 @@ class _Shown:
             output.line(f"{short(self.tree.flow.flow_id)}  {self.tree.flow.flow_kind}  {self.tree.state}")
             show(self.tree, time.time_ns() // 1_000_000)
 
-    def tell(self, change: Change, cursor: str | None) -> None:
+    def write_change(self, change: Change, cursor: str | None) -> None:
         """Write what has changed, where it is not drawn."""
         if self._as_json:
             output.document({"cursor": cursor, "change": change})
@@ -174,7 +174,7 @@ class _Shown:
         if self._ended.get(change.execution_id, 0) == ended_at_ms:
             return
         self._ended[change.execution_id] = ended_at_ms
-        is_large = len(tree.members) > MEMBERS_TOLD
+        is_large = len(tree.members) > MEMBERS_LISTED_MAX
         if not is_large or change.name in ("failed", "expired"):
             output.line(f"{output.instant(change.at_ms)}  {member_line(tree, member, change.at_ms)}")
         elif time.monotonic() >= self._numbers_at + NUMBERS_EVERY_S:

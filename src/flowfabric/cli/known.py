@@ -1,6 +1,6 @@
 """The names that a server or store knows, so that a mistyped one is noticed and its neighbour suggested.
 
-Queues and kinds exist from first use: nothing but a look at those in use tells a new one from a typing mistake.
+Queues and tasks exist from first use, so only a comparison with the names in use reveals a typing mistake.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def suggest(name: str, known: Collection[str]) -> str:
 
 
 async def say_unknown(client: Client, namespace: str, kinds: Collection[str]) -> None:
-    """Name kinds that no worker has announced: they may be mistyped. It never fails, as the work is asked for."""
+    """Name tasks that no worker has announced: they may be mistyped. It never fails, as the runs exist already."""
     try:
         async with within(ANSWER_WITHIN_S):
             workers = await read_workers(client, namespace)

@@ -24,7 +24,7 @@ New = Annotated[bool, option("--new", "Also a queue that nobody has used yet.")]
 
 
 class LaneNotUsed(Refused):
-    """Nobody has ever used this queue, so its name may be mistyped."""
+    """This queue was never used, so its name may be mistyped."""
 
     code = "lane_not_used"
 

@@ -1,4 +1,4 @@
-"""What commands about budgets and quotas have in common: defining, removing and showing a limit."""
+"""The common part of `budget` and `quota`: defining, removing and showing a limit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`flowfabric list`: what there is and where it stands."""
+"""`flowfabric list`: runs and their states."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ async def read_since(session: Session, text: str | None) -> int | None:
 
 
 async def _meant(client: Client, query: ExecutionList) -> str:
-    """Return what may have been meant by a queue or task that nobody uses."""
+    """Suggest a known name for an unused queue or task."""
     if query.lane is not None:
         lanes = await known.read_lanes(client)
         if query.lane not in lanes:

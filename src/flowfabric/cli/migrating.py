@@ -108,9 +108,9 @@ def _with_backup(url: str) -> str:
 
 
 def _counts(flow: int | None, budget: int | None, quota: int | None) -> PartitionCounts | None:
-    given = {"flow": flow, "budget": budget, "quota": quota}
-    asked = {name: count for name, count in given.items() if count is not None}
-    return PartitionCounts(**asked) if asked else None
+    options = {"flow": flow, "budget": budget, "quota": quota}
+    counts = {name: count for name, count in options.items() if count is not None}
+    return PartitionCounts(**counts) if counts else None
 
 
 def _lines(report: MigrationReport) -> list[str]:

@@ -1,4 +1,4 @@
-"""`flowfabric notice`: see what the server has told by webhook, and send a test."""
+"""`flowfabric notice`: list the server's webhook notices, and send a test."""
 
 from __future__ import annotations
 

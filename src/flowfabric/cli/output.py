@@ -1,4 +1,4 @@
-"""What commands write: tables on a terminal, plain aligned lines elsewhere, JSON when asked for.
+"""The output of commands: tables on a terminal, plain aligned lines elsewhere, JSON with `--json`.
 
 Standard output carries results, standard error everything else. With `--json` standard output is one JSON document,
 or one a line for commands that follow something. Colours only on terminals, and never when NO_COLOR is set.
@@ -96,7 +96,7 @@ def clear_status() -> None:
 
 
 def progress_text(progress: Progress) -> str:
-    """Put what a handler said of its progress into one line."""
+    """Put a task's progress into one line."""
     parts = [
         f"{round(progress.percent, 1):g} %" if progress.percent is not None else "",
         progress.message or "",

@@ -45,16 +45,16 @@ async def showing_progress(
 
 async def _watch(client: Client, execution_id: ExecutionId) -> None:
     loop = asyncio.get_running_loop()
-    said, said_at = "", -LINE_EVERY_S
+    shown, shown_at = "", -LINE_EVERY_S
     while True:
         await asyncio.sleep(LOOK_EVERY_S)
-        with suppress(FlowFabricError):  # whoever waits for the end is told of it
+        with suppress(FlowFabricError):  # the wait for the end reports it
             snapshot = await client.stores.execution.describe(ExecutionDescribe(execution_id=execution_id))
             text = await _members(client, execution_id) if snapshot.lane == FLOW_LANE else _describe(snapshot)
             stays = output.status_stays()
-            if text and (not stays or (text != said and loop.time() >= said_at + LINE_EVERY_S)):
+            if text and (not stays or (text != shown and loop.time() >= shown_at + LINE_EVERY_S)):
                 output.status(text)
-                said, said_at = text, loop.time()
+                shown, shown_at = text, loop.time()
 
 
 async def _members(client: Client, flow_id: ExecutionId) -> str:
@@ -80,5 +80,5 @@ def _describe(snapshot: ExecutionSnapshot) -> str:
         return text
     if snapshot.waiting is None:
         return ""
-    said = snapshot.waiting.message
-    return said if said.startswith("it waits") else f"it waits: {said}"
+    shown = snapshot.waiting.message
+    return shown if shown.startswith("it waits") else f"it waits: {shown}"

@@ -1,4 +1,4 @@
-"""What options take to read: the text itself, `@FILE`, or `-` for standard input.
+"""Reading the value of an option: the text itself, `@FILE`, or `-` for standard input.
 
 What must stay true: a message about a file names the file and the line, and only text that was typed gets advice about
 shells.
@@ -39,7 +39,7 @@ def read_payload(text: str, content_type: str, option: str) -> Payload:
 def read_json(text: str, option: str, *, example: str = EXAMPLE) -> bytes:
     """Read JSON, as UTF-8 without white space around it.
 
-    example: what the option takes, for the advice to somebody who typed something else.
+    example: a valid value, shown in the advice after a mistake.
 
     Raises: `Misuse` when it is not JSON.
     """

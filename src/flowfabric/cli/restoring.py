@@ -30,21 +30,21 @@ LOAD_TIMEOUT_S: Final = 24 * 3_600.0
 
 
 class Restored(msgspec.Struct, frozen=True, kw_only=True):
-    """What a restored store holds."""
+    """The contents of a restored store."""
 
     store: str
     is_older: bool = False
     """An earlier version made it. It was not looked at, which would upgrade it: the rest is not known."""
     executions: int = 0
     findings: int = 0
-    """What a check of the store found wrong."""
+    """Violations found by `fsck`."""
     newest_id: ExecutionId | None = None
     newest_created_at_ms: int | None = None
     """Whatever was submitted later is gone."""
     running: tuple[ExecutionId, ...] = ()
     """Under way when the backup was made: they run again."""
     unfinished: int = 0
-    """With those that run again; some may have finished after the backup, and do so once more."""
+    """Includes `running`; some may have finished after the backup, and do so once more."""
 
 
 async def restore(
@@ -91,13 +91,13 @@ async def restore(
         output.note("next: start that version, or upgrade the store with `flowfabric migrate`")
         return 0
     output.line(f"{found.store}: restored {found.executions} runs")
-    _tell(found)
+    _show_consequences(found)
     if found.findings:
         output.note("next: `flowfabric admin fsck --repair`, before servers and workers start")
     return 1 if found.findings else 0
 
 
-def _tell(found: Restored) -> None:
+def _show_consequences(found: Restored) -> None:
     """Say what became of the work."""
     if found.newest_id is not None:
         output.line(
@@ -167,7 +167,7 @@ async def _loaded(sources: Sequence[Path]) -> AsyncGenerator[list[str]]:
 def _lay(source: Path, place: Path) -> dict[str, str]:
     """Put a backup where a server that starts in a folder finds it; return the options with which it loads it."""
     if not source.is_dir():
-        # With an append-only file asked for, a server ignores its snapshot.
+        # With the append-only file on, a server ignores its snapshot.
         (place / "dump.rdb").symlink_to(source)
         return {"appendonly": "no", "dbfilename": "dump.rdb"}
     manifests = list(source.glob("*.manifest"))

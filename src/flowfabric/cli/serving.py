@@ -177,17 +177,17 @@ async def worker(  # noqa: PLR0913, PLR0917 -- options, each given by name on th
     return None
 
 
-def _metrics_address(given: str | None, *, is_server: bool) -> tuple[str, int] | None:
+def _metrics_address(address: str | None, *, is_server: bool) -> tuple[str, int] | None:
     from flowfabric.server.setting_values import read_metrics_address
 
     if is_server:
-        if given is not None:
+        if address is not None:
             raise Misuse(
                 "--metrics-address goes with --store: what a worker does through a server is in the server's /metrics"
             )
         return None
-    if given is not None:
-        return read_metrics_address("--metrics-address", given)
+    if address is not None:
+        return read_metrics_address("--metrics-address", address)
     named = os.environ.get("FF_METRICS_ADDR", "").strip()
     return read_metrics_address("FF_METRICS_ADDR", named) if named else None
 

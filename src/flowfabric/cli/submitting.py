@@ -59,7 +59,7 @@ Unchecked = Annotated[
 
 def add(app: typer.Typer, panel: str) -> None:
     """Add the command."""
-    # What comes after the task's name is refused with how to write it.
+    # Surplus arguments get an error that shows them as --input.
     settings = {"allow_extra_args": True}
     app.command("submit", rich_help_panel=panel, context_settings=settings)(connected(submit))
 
@@ -97,7 +97,7 @@ async def submit(  # noqa: PLR0913, PLR0917 -- options, each given by name on th
         next_step = f"arguments are JSON: {_with_input(kind, session.surplus)}"
         raise Misuse(f"{session.surplus[0]!r} is no option", next=next_step)
     if timeout is not None:
-        # Whoever corrects a mistake that is found later submits the work twice.
+        # Checked before the submit: after a later error, the corrected command would submit twice.
         milliseconds(timeout, "--timeout")
         if not (tail or wait):
             raise Misuse(
@@ -160,12 +160,12 @@ def read_pairs(pairs: list[str], option: str) -> dict[str, str]:
     return found
 
 
-def _with_input(kind: str, given: Sequence[str]) -> str:
+def _with_input(kind: str, words: Sequence[str]) -> str:
     """Write arguments as they are to be given: each `NAME=VALUE`, or JSON."""
     found: dict[str, Any] = {}
-    for name, equals, value in (each.partition("=") for each in given):
+    for name, equals, value in (each.partition("=") for each in words):
         if not (equals and name.isidentifier()):
-            return shlex.join(["flowfabric", "submit", kind, "--input", given[0]])
+            return shlex.join(["flowfabric", "submit", kind, "--input", words[0]])
         try:
             found[name] = msgspec.json.decode(value)
         except msgspec.DecodeError:
@@ -198,7 +198,7 @@ async def _from_now(client: Client, length: str | None, option: str) -> int | No
 async def say_if_unknown(session: Session, client: Client, execution_id: ExecutionId) -> None:
     """Say what submitted work waits for when it may wait for long.
 
-    It never fails: the work is submitted, and who is told of an error submits it again.
+    It never fails: the run exists, and an error would invite a second submit.
     """
     if session.as_json:
         return
@@ -206,15 +206,15 @@ async def say_if_unknown(session: Session, client: Client, execution_id: Executi
     try:
         async with within(ANSWER_WITHIN_S):
             snapshot = await client.stores.execution.describe(ExecutionDescribe(execution_id=execution_id))
-            said = await _what_is_missing(client, snapshot)
+            obstacle = await _obstacle(client, snapshot)
     except (FlowFabricError, TimeoutError):
         return
-    if said is not None:
-        output.note(said)
+    if obstacle is not None:
+        output.note(obstacle)
 
 
-async def _what_is_missing(client: Client, snapshot: ExecutionSnapshot) -> str | None:
-    """Say what somebody has to do before the work can run, with what may have been meant instead."""
+async def _obstacle(client: Client, snapshot: ExecutionSnapshot) -> str | None:
+    """Name the missing worker or closed queue that keeps a run waiting, and suggest similar names."""
     waiting = snapshot.waiting
     if waiting is None:
         return None

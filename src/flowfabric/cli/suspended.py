@@ -1,4 +1,4 @@
-"""What `flowfabric describe` says of a run's steps: those that are finished, and what a suspended run waits for."""
+"""The steps in `flowfabric describe`: the finished ones, and the waits of a suspended run."""
 
 from __future__ import annotations
 
@@ -77,8 +77,8 @@ def _waits(snapshot: ExecutionSnapshot, journal: Journal) -> list[tuple[str, str
 
 def _waitpoint(waitpoint: WaitpointInfo, now_ms: int) -> str:
     call = called_by(waitpoint.key)
-    what = waitpoint.key if call is None else f"{call}, which it has called"
-    text = f"{what}, since {output.ago(waitpoint.created_at_ms, now_ms)}"
+    subject = waitpoint.key if call is None else f"{call}, which it has called"
+    text = f"{subject}, since {output.ago(waitpoint.created_at_ms, now_ms)}"
     if waitpoint.expires_at_ms is not None:
         text += f", ends {output.ago(waitpoint.expires_at_ms, now_ms)}"
     return text + (f", signals so far: {waitpoint.signals}" if waitpoint.signals else "")

@@ -1,4 +1,4 @@
-"""What `flowfabric submit --help-task` says of a task: what it does, and what it takes."""
+"""`flowfabric submit --help-task`: a task's description and arguments."""
 
 from __future__ import annotations
 

@@ -53,8 +53,8 @@ async def new(
 
     secret = token_urlsafe(32)
     options = {"namespace": "+".join(namespace or ()), "task": "+".join(task or ()), "until": _instant(until)}
-    said = "".join(f" {key}={value}" for key, value in options.items() if value)
-    entry = f"{name}:{allow.replace(',', '+')}:{HASHED}{digest_of(secret).hex()}{said}"
+    bounds = "".join(f" {key}={value}" for key, value in options.items() if value)
+    entry = f"{name}:{allow.replace(',', '+')}:{HASHED}{digest_of(secret).hex()}{bounds}"
     read_token("the token", entry)
     if file is not None:
         _append(file, entry)

@@ -1,4 +1,4 @@
-"""`flowfabric workers`: who is alive and what they can do, and declaring one dead."""
+"""`flowfabric workers`: list workers with their capabilities, and declare one dead."""
 
 from __future__ import annotations
 
@@ -76,5 +76,5 @@ async def mark_dead(
             f"there is no worker {instance}{known.suggest(instance, names)}",
             next="`flowfabric workers list` shows the instances; those that stop or are marked dead leave it",
         )
-    said = "marked dead" if reply.status == "marked" else "was not registered"
-    session.show_line(reply, f"{instance}: {said}; {reply.leases_expired} leases expired")
+    outcome = "marked dead" if reply.status == "marked" else "was not registered"
+    session.show_line(reply, f"{instance}: {outcome}; {reply.leases_expired} leases expired")
