@@ -13,7 +13,6 @@ from flowfabric.contract.states import (
     BLOCKED_BY_REASON,
     LEGAL_VECTORS,
     PUBLIC_STATE_OF_OUTCOME,
-    TRANSITIONS,
     AttemptRecordState,
     AttemptState,
     EligibilityState,
@@ -23,8 +22,8 @@ from flowfabric.contract.states import (
     StateVector,
     TerminalOutcome,
     derive_public_state,
-    vector_class,
 )
+from tests.rules.transitions import TRANSITIONS, vector_class
 
 CLASSES = {
     "suspended",

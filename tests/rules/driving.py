@@ -22,7 +22,6 @@ from flowfabric.contract.payloads import Fence, Payload
 from flowfabric.contract.policies import ExecutionPolicy, FixedBackoff, RetryPolicy, TimeoutPolicy
 from flowfabric.contract.states import (
     LEGAL_VECTORS,
-    TRANSITIONS,
     BlockingReason,
     CancelSource,
     ExpireReason,
@@ -31,13 +30,13 @@ from flowfabric.contract.states import (
     LaneState,
     LifecyclePhase,
     OwnershipState,
-    vector_class,
 )
 from flowfabric.contract.suspension import TimeoutBehavior
 from flowfabric.contract.waitpoint_tokens import Opened, binding_of
 from flowfabric.rules import execution, lease, signal, suspension
 from flowfabric.rules.decision import Decision, Loaded
 from flowfabric.rules.waitpoints import waitpoints_of
+from tests.rules.transitions import TRANSITIONS, vector_class
 
 START_MS: Final = 1_760_000_000_000
 RETENTION_MS: Final = 50_000

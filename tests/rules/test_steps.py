@@ -7,8 +7,8 @@ from hypothesis import given, settings
 
 from flowfabric.contract.execution import ExecutionCreate
 from flowfabric.contract.operations import OPERATIONS
-from flowfabric.contract.states import TRANSITIONS, vector_class
 from tests.rules.driving import CREATES, RULES, STEPS, Drive, Step, long_lists
+from tests.rules.transitions import TRANSITIONS, vector_class
 
 
 @settings(max_examples=6 * settings().max_examples)

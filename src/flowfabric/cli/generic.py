@@ -7,7 +7,6 @@ records and payloads take JSON. What is sent and shown is what REST would send a
 from __future__ import annotations
 
 import enum
-import types
 import typing
 from collections.abc import Callable
 from functools import partial
@@ -24,6 +23,7 @@ from flowfabric.cli.reading import read_json
 from flowfabric.cli.submitting import read_pairs
 from flowfabric.contract import wire
 from flowfabric.contract.errors import Misuse
+from flowfabric.contract.manifest import members_of
 from flowfabric.contract.operations import OPERATIONS, Operation, Route
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.values import command_of, route_of
@@ -127,13 +127,11 @@ def _route(operation: Operation, values: dict[str, Any]) -> Route:
 
 def form_of(kind: Any) -> tuple[Form, tuple[str, ...]]:
     """Say how a field of this type is given, and which texts it takes if they are few."""
-    members = [member for member in _members(kind) if member is not type(None)]
+    members = members_of(kind)
     if len(members) != 1:
         return Form.JSON, ()
     member = members[0]
     origin = typing.get_origin(member)
-    if origin is Annotated:
-        return form_of(typing.get_args(member)[0])
     if isinstance(member, typing.NewType):
         return form_of(member.__supertype__)
     if origin is Literal:
@@ -153,12 +151,6 @@ def form_of(kind: Any) -> tuple[Form, tuple[str, ...]]:
     if origin is dict:
         return Form.PAIRS, ()
     return Form.JSON, ()
-
-
-def _members(kind: Any) -> tuple[Any, ...]:
-    if isinstance(kind, types.UnionType) or typing.get_origin(kind) is typing.Union:
-        return typing.get_args(kind)
-    return (kind,)
 
 
 def _annotation(field: msgspec.structs.FieldInfo) -> Any:

@@ -57,7 +57,6 @@ class FlowMember(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     weight: float | None = None
 
     def check(self) -> None:
-        """Refuse malformed fields."""
         if not self.name:
             raise InvalidInput("a member's name must not be empty", field="members.name")
         ids.check_text(self.name, "members.name", limits.WAITPOINT_KEY_BYTES_MAX)

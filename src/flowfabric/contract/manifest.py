@@ -31,7 +31,7 @@ class Kind(StrEnum):
 
 
 class Repeatable(StrEnum):
-    """What makes it safe to send the same operation again after a lost reply."""
+    """The reason why an operation is safe to send again after a lost reply."""
 
     READ = "read"
     """It changes nothing."""
@@ -48,7 +48,7 @@ class Repeatable(StrEnum):
 
 
 class Scope(StrEnum):
-    """What a token must allow."""
+    """The right that a token needs."""
 
     READ = "read"
     SUBMIT = "submit"
@@ -117,7 +117,7 @@ _DECLARED: Final = "__flowfabric_operation__"
 
 def operation(
     *routes: str,
-    kind: Kind,
+    kind: Kind = Kind.MUTATION,
     scope: Scope,
     lesser_scope: Scope | None = None,
     repeatable: Repeatable,
@@ -131,27 +131,24 @@ def operation(
     server_sent_events: bool = False,
 ) -> Callable[[Method], Method]:
     """Declare a Store method as an operation. Routes are written `"POST /v1/things/{thing_id}?field=value"`."""
+    declared = {
+        "routes": tuple(_route(text) for text in routes),
+        "kind": kind,
+        "scope": scope,
+        "lesser_scope": lesser_scope,
+        "repeatable": repeatable,
+        "refuses": refuses,
+        "statuses": dict(statuses or {}),
+        "body_max": body_max,
+        "hot": hot,
+        "long_wait": long_wait,
+        "paging": paging,
+        "raw_result": raw_result,
+        "server_sent_events": server_sent_events,
+    }
 
     def declare(method: Method) -> Method:
-        setattr(
-            method,
-            _DECLARED,
-            {
-                "routes": tuple(_route(text) for text in routes),
-                "kind": kind,
-                "scope": scope,
-                "lesser_scope": lesser_scope,
-                "repeatable": repeatable,
-                "refuses": refuses,
-                "statuses": dict(statuses or {}),
-                "body_max": body_max,
-                "hot": hot,
-                "long_wait": long_wait,
-                "paging": paging,
-                "raw_result": raw_result,
-                "server_sent_events": server_sent_events,
-            },
-        )
+        setattr(method, _DECLARED, declared)
         return method
 
     return declare
@@ -159,6 +156,12 @@ def operation(
 
 reading: Final = partial(operation, kind=Kind.READ, scope=Scope.READ, repeatable=Repeatable.READ)
 """Declare a Store method as an operation that only reads."""
+submitting: Final = partial(operation, scope=Scope.SUBMIT)
+"""Declare a change that submitters make."""
+working: Final = partial(operation, scope=Scope.WORK)
+"""Declare a change that workers make."""
+operating: Final = partial(operation, scope=Scope.OPERATE)
+"""Declare a change that operators make."""
 
 
 def _route(text: str) -> Route:
@@ -170,9 +173,13 @@ def _route(text: str) -> Route:
     return Route(method, path, pairs)  # pyright: ignore[reportArgumentType] - each pair is split in two
 
 
-def _members(annotation: Any) -> tuple[type[msgspec.Struct], ...]:
-    if isinstance(annotation, types.UnionType) or typing.get_origin(annotation) is typing.Union:
-        return typing.get_args(annotation)
+def members_of(annotation: Any) -> tuple[Any, ...]:
+    """Return the members of a union other than None, or the type itself; checks of `Annotated` are dropped."""
+    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    if origin is typing.Annotated:
+        return members_of(arguments[0])
+    if origin in (typing.Union, types.UnionType):
+        return tuple(member for each in arguments if each is not type(None) for member in members_of(each))
     return (annotation,)
 
 
@@ -193,7 +200,7 @@ def collect(concept: str, store: type) -> dict[str, Operation]:
             summary=summary,
             description="\n".join(line.strip() for line in description.strip().splitlines()),
             command=hints["command"],
-            replies=_members(hints["return"]),
+            replies=members_of(hints["return"]),
             **declared,
         )
     return found

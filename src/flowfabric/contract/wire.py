@@ -9,7 +9,6 @@ from __future__ import annotations
 import enum
 import json
 import re
-import types
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
@@ -30,7 +29,7 @@ from flowfabric.contract.errors import (
     Unavailable,
     from_code,
 )
-from flowfabric.contract.manifest import Kind, Operation, Route
+from flowfabric.contract.manifest import Kind, Operation, Route, members_of
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.wire_problems import describe, refusal_of
 from flowfabric.contract.wire_types import Shape, is_struct, shape_of, to_contract
@@ -178,7 +177,7 @@ def _key_counter(kind: type[msgspec.Struct]) -> Callable[[Any], int]:
     read = attrgetter(*(field.name for field in fields)) if len(fields) > 1 else None
     nested: list[tuple[Callable[[Any], Any], Callable[[Any], int]]] = []
     for field in fields:
-        inner = _options(field.type)
+        inner = members_of(field.type)
         if field.default is None and len(inner) == 1 and is_struct(inner[0]):
             nested.append((attrgetter(field.name), _key_counter(inner[0])))
 
@@ -357,22 +356,14 @@ def _query_values(plan: _Plan, query: Sequence[tuple[str, str]]) -> dict[str, An
     return values
 
 
-def _options(annotation: Any) -> list[Any]:
-    if isinstance(annotation, types.UnionType) or typing.get_origin(annotation) is typing.Union:
-        return [member for member in typing.get_args(annotation) if member is not type(None)]
-    return [annotation]
-
-
 def _reader(annotation: Any) -> Callable[[str, list[str]], Any]:
     """Return what reads a parameter of this type from its texts."""
-    kind = _options(annotation)[0]
+    kind = members_of(annotation)[0]
     if kind is ids.ExecutionId:
         # An id pasted into a URL comes without its braces from curl.
         return lambda name, texts: ids.with_braces(_single(name, texts))
     while hasattr(kind, "__supertype__"):
         kind = kind.__supertype__
-    if typing.get_origin(kind) is typing.Annotated:
-        kind = typing.get_args(kind)[0]
     if typing.get_origin(kind) is tuple:
         item = _reader(typing.get_args(kind)[0])
         return lambda name, texts: tuple(item(name, [part]) for text in texts for part in text.split(","))
@@ -386,17 +377,13 @@ def _reader(annotation: Any) -> Callable[[str, list[str]], Any]:
         return _number(_INTEGER, int, "an integer")
     if kind is float:
         return _number(_FLOAT, float, "a number")
-    return _text
+    return _single
 
 
 def _single(name: str, texts: list[str]) -> str:
     if len(texts) != 1:
         raise InvalidInput(f"{name} is given {len(texts)} times", field=name)
     return texts[0]
-
-
-def _text(name: str, texts: list[str]) -> str:
-    return _single(name, texts)
 
 
 def _number(

@@ -7,7 +7,6 @@ with `content_type`. Everything else stays as the contract declares it. Types wi
 from __future__ import annotations
 
 import binascii
-import types
 import typing
 from base64 import b64encode
 from collections.abc import Callable
@@ -18,6 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from flowfabric.contract.errors import InvalidBody, InvalidJson
+from flowfabric.contract.manifest import members_of
 from flowfabric.contract.payloads import BINARY_CONTENT_TYPE, JSON_CONTENT_TYPE, Payload
 
 Convert = Callable[[Any], Any]
@@ -107,17 +107,12 @@ def _unpack_payload(wire: Any, fields: PayloadFields) -> Payload | None:
 
 def _unwrap(annotation: Any) -> tuple[Any, bool]:
     """Return (struct type or the annotation, whether it is a sequence of it); options and checks are looked through."""
-    if typing.get_origin(annotation) is typing.Annotated:
-        return _unwrap(typing.get_args(annotation)[0])
-    if isinstance(annotation, types.UnionType) or typing.get_origin(annotation) is typing.Union:
-        members = [member for member in typing.get_args(annotation) if member is not type(None)]
-        if len(members) == 1:
-            return _unwrap(members[0])
+    inner, *others = members_of(annotation)
+    if others:
         return annotation, False
-    if typing.get_origin(annotation) is tuple:
-        inner, _ = _unwrap(typing.get_args(annotation)[0])
-        return inner, True
-    return annotation, False
+    if typing.get_origin(inner) is tuple:
+        return _unwrap(typing.get_args(inner)[0])[0], True
+    return inner, False
 
 
 def is_struct(annotation: Any) -> bool:
@@ -161,18 +156,8 @@ def shape_of(kind: type[msgspec.Struct], left_out: frozenset[str] = NOTHING, str
             shape = shape_of(inner, NOTHING, strict)
             nested.append((field.name, many, shape, inner))
             annotation = tuple[shape.wire, ...] if many else shape.wire
-        if field.default is not msgspec.NODEFAULT:
-            definitions.append((field.name, annotation, field.default))
-        elif field.default_factory is not msgspec.NODEFAULT:
-            definitions.append(
-                (
-                    field.name,
-                    annotation,
-                    msgspec.field(default_factory=field.default_factory),
-                )
-            )
-        else:
-            definitions.append((field.name, annotation))
+        default = msgspec.field(default=field.default, default_factory=field.default_factory)
+        definitions.append((field.name, annotation, default))
     config = kind.__struct_config__
     wire = msgspec.defstruct(
         f"{kind.__name__}Body" if left_out else f"{kind.__name__}Wire",

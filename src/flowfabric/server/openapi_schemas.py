@@ -8,14 +8,16 @@ from __future__ import annotations
 import enum
 import inspect
 import json
-import types
 import typing
 from collections.abc import Iterator, Mapping
+from functools import reduce
+from operator import or_
 from typing import Any, Final, cast
 
 import msgspec
 
 from flowfabric.contract import ids, limits
+from flowfabric.contract.manifest import members_of
 from flowfabric.contract.payloads import BINARY_CONTENT_TYPE, Payload
 from flowfabric.server.field_docs import class_doc, field_docs
 
@@ -81,7 +83,7 @@ class Components:
 
     def field(self, kind: type[msgspec.Struct], name: str, annotation: Any) -> Schema:
         """Return the schema of one field of a record, for a parameter: never null, described."""
-        schema = _refined(annotation, self.schema(_without_none(annotation)))
+        schema = _refined(annotation, self.schema(reduce(or_, members_of(annotation))))
         said = field_docs(kind).get(name)
         return {**schema, "description": said} if said else schema
 
@@ -108,7 +110,7 @@ class Components:
         said = field_docs(kind)
         properties: dict[str, Schema] = finished.get("properties", {})
         for field in msgspec.structs.fields(kind):
-            if Payload in _members(field.type):
+            if Payload in members_of(field.type):
                 _describe_payload(properties, field.name, said.get(field.name))
                 continue
             schema = properties.get(field.name)
@@ -161,7 +163,7 @@ def _simplified(value: Any) -> Any:
 def _refined(annotation: Any, schema: Schema) -> Schema:
     """Add to a schema what its identifiers look like."""
     refined = dict(schema)
-    for member in _members(annotation):
+    for member in members_of(annotation):
         pattern = IDENTIFIERS.get(member) if isinstance(member, typing.NewType) else None
         if pattern is not None:
             refined = {**refined, **pattern, "type": refined.get("type", "string")}
@@ -183,20 +185,6 @@ def _describe_payload(properties: dict[str, Schema], name: str, said: str | None
         "maxLength": limits.CONTENT_TYPE_LENGTH_MAX,
         "description": f"Media type of `{name}_base64`; absent: {BINARY_CONTENT_TYPE}.",
     }
-
-
-def _members(annotation: Any) -> tuple[Any, ...]:
-    """Return the members of a union, or the type itself, without its checks."""
-    if typing.get_origin(annotation) is typing.Annotated:
-        return _members(typing.get_args(annotation)[0])
-    if isinstance(annotation, types.UnionType) or typing.get_origin(annotation) is typing.Union:
-        return typing.get_args(annotation)
-    return (annotation,)
-
-
-def _without_none(annotation: Any) -> Any:
-    members = [member for member in _members(annotation) if member is not type(None)]
-    return typing.Union[tuple(members)]  # noqa: UP007 - the members are known when it runs
 
 
 def _types_in(annotation: Any, seen: set[type]) -> Iterator[type]:
