@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from flowfabric import App, connect, connect_sync
-from flowfabric.cli.former_words import translate
+from flowfabric.cli.root import translate
 from flowfabric.contract.errors import Misuse
 from flowfabric.worker import Worker, WorkerClient
 

@@ -6,7 +6,8 @@ A command that waits for work exits with 1 when the work ends without a result.
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing, nullcontext
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, asynccontextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
@@ -17,14 +18,15 @@ from flowfabric.cli.command import Session, connected
 from flowfabric.cli.exits import WorkFailed
 from flowfabric.cli.identify import resolve, short
 from flowfabric.cli.options import Id, Timeout, option
-from flowfabric.cli.progressing import showing_progress
 from flowfabric.cli.reading import JSON_TYPE
 from flowfabric.contract import limits
 from flowfabric.contract.attempt import AttemptReadLog
-from flowfabric.contract.errors import ExecutionNotTerminal, Misuse, Unavailable
+from flowfabric.contract.errors import ExecutionNotTerminal, FlowFabricError, Misuse, Unavailable
 from flowfabric.contract.execution import (
+    ExecutionDescribe,
     ExecutionReadInfo,
     ExecutionReadResult,
+    ExecutionSnapshot,
     ResultCancelled,
     ResultCompleted,
     ResultExpired,
@@ -32,7 +34,10 @@ from flowfabric.contract.execution import (
     ResultSkipped,
     ResultUnion,
 )
+from flowfabric.contract.flow import FlowDescribe
 from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.relations import FLOW_LANE
+from flowfabric.contract.states import BlockingReason, PublicState
 from flowfabric.contract.stream import ATTEMPT_STARTED
 from flowfabric.deadlines import within
 
@@ -44,6 +49,9 @@ if TYPE_CHECKING:
 ANSWERED_TOO_SOON_S: Final = 0.05
 ANSWER_WITHIN_S: Final = 5.0
 """How long a command waits for an optional answer, such as the last one after its time limit."""
+LOOK_EVERY_S: Final = 1.0
+LINE_EVERY_S: Final = 5.0
+"""Where lines stay, as in a log, there is one no more often than this."""
 
 
 def add(app: typer.Typer, panel: str) -> None:
@@ -296,3 +304,65 @@ def _as_error(end: ResultUnion) -> Exception:
             return TaskSkipped(f"{name} was skipped", execution_id=end.execution_id)
         case _:
             return WorkFailed(f"{name} ended without a result")
+
+
+@asynccontextmanager
+async def showing_progress(
+    session: Session, client: Client, execution_id: ExecutionId
+) -> AsyncGenerator[None]:
+    """Show progress, or what the work waits for, while the block waits for its end; not with --json.
+
+    No event reports progress, so it polls.
+    """
+    if session.as_json:
+        yield
+        return
+
+    watching = asyncio.create_task(_watch(client, execution_id))
+    try:
+        yield
+    finally:
+        watching.cancel()
+        await asyncio.gather(watching, return_exceptions=True)
+        output.clear_status()
+
+
+async def _watch(client: Client, execution_id: ExecutionId) -> None:
+    loop = asyncio.get_running_loop()
+    shown, shown_at = "", -LINE_EVERY_S
+    while True:
+        await asyncio.sleep(LOOK_EVERY_S)
+        with suppress(FlowFabricError):  # the wait for the end reports it
+            snapshot = await client.stores.execution.describe(ExecutionDescribe(execution_id=execution_id))
+            text = await _members(client, execution_id) if snapshot.lane == FLOW_LANE else _describe(snapshot)
+            stays = output.status_stays()
+            if text and (not stays or (text != shown and loop.time() >= shown_at + LINE_EVERY_S)):
+                output.status(text)
+                shown, shown_at = text, loop.time()
+
+
+async def _members(client: Client, flow_id: ExecutionId) -> str:
+    from flowfabric.cli.flow_lines import counted
+
+    flow = await client.stores.flow.describe(FlowDescribe(flow_id=flow_id))
+    return f"members: {counted(flow.counts)}" if flow.counts else ""
+
+
+def _is_open(snapshot: ExecutionSnapshot) -> bool:
+    """Say whether it takes more than time."""
+    return snapshot.waiting is not None and snapshot.waiting.reason == "blocked"
+
+
+def _describe(snapshot: ExecutionSnapshot) -> str:
+    if snapshot.public_state is PublicState.SUSPENDED:
+        name, blocking = short(snapshot.execution_id), snapshot.state_vector.blocking_reason
+        if blocking is BlockingReason.WAITING_FOR_APPROVAL:
+            return f"it waits for a person: `flowfabric approve {name}`, or reject"
+        if blocking is BlockingReason.WAITING_FOR_SIGNAL and _is_open(snapshot):
+            return f"it waits for a signal: `flowfabric describe {name}` names it"
+    elif snapshot.progress is not None and (text := output.progress_text(snapshot.progress)):
+        return text
+    if snapshot.waiting is None:
+        return ""
+    shown = snapshot.waiting.message
+    return shown if shown.startswith("it waits") else f"it waits: {shown}"

@@ -1,29 +1,37 @@
 """The tree of commands, put together when the process starts.
 
 Only the module of the command that was typed is imported. The operations of the contract are hung under `admin` only
-when `admin` or completion asks for them.
+when `admin` or completion needs them.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from functools import cache
 from importlib import import_module
-from typing import Final
+from typing import Any, Final
 
 import typer
+from typer import core
 
-from flowfabric.cli import former_words, helping, quick_parameters
-from flowfabric.cli.commands import COMMANDS, HELP, NAME, WIDTH_MAX
+from flowfabric.cli.commands import COMMANDS, HELP, NAME, WIDTH_MAX, panel
 
 COMPLETE_VARIABLE: Final = "_FLOWFABRIC_COMPLETE"
 ADMIN: Final = "admin"
+_FORMER_COMMANDS: Final = {"flow": "workflow", "lane": "queue", "replay": "rerun"}
+_FORMER_OPTIONS: Final = {"--kind": "--task", "--lane": "--queue", "--lanes": "--queues"}
+_FORMER_WORKFLOW_OPTIONS: Final = {"--kind": "--name"}
+_PLAIN: Final = (str, int, float, bool)
+_READS: Final = "get_runtime_param"
+"""An attribute of the versions of typer that read parameters with pydantic."""
 
 
 def build(only: str = "", *, operations: bool = True) -> typer.Typer:
-    """Put the commands together: those of the module with the named one, if there is one, else all.
+    """Put the commands together: all of them, or only the module of the named one.
 
-    `operations` hangs those of the contract under `admin`.
+    `operations` adds the operations of the contract under `admin`.
     """
     app = typer.Typer(
         name=NAME,
@@ -35,20 +43,19 @@ def build(only: str = "", *, operations: bool = True) -> typer.Typer:
         context_settings={"help_option_names": ["-h", "--help"], "max_content_width": WIDTH_MAX},
     )
     chosen = [COMMANDS[only]] if only in COMMANDS else COMMANDS.values()
-    for module, panel in dict.fromkeys((command.module, command.panel) for command in chosen):
+    for module, title in dict.fromkeys((command.module, command.panel) for command in chosen):
         more = {"operations": operations} if module == ADMIN else {}
-        import_module(f"flowfabric.cli.{module}").add(app, panel, **more)
+        import_module(f"flowfabric.cli.{module}").add(app, title, **more)
     return app
 
 
 def run(arguments: Sequence[str]) -> None:
     """Run the command line and exit with its status."""
-    given = former_words.translate(["version"] if arguments == ["--version"] else arguments)
+    words = translate(["version"] if arguments == ["--version"] else arguments)
     completing = COMPLETE_VARIABLE in os.environ
-    only = given[0] if given and not completing else ""
+    only = words[0] if words and not completing else ""
     app = build(only, operations=completing or only == ADMIN)
-    quick_parameters.use()
-    helping.use()
+    _adapt_typer()
     command = typer.main.get_group(app)
     if completing:
         from typer.completion import (
@@ -56,4 +63,73 @@ def run(arguments: Sequence[str]) -> None:
         )
 
         completion_init()
-    command.main(args=given, prog_name=NAME, complete_var=COMPLETE_VARIABLE)
+    command.main(args=words, prog_name=NAME, complete_var=COMPLETE_VARIABLE)
+
+
+def translate(arguments: Sequence[str]) -> list[str]:
+    """Replace the former names of commands and options, which still work."""
+    if not arguments or arguments[0] == ADMIN:  # it has the names of the API
+        return [*arguments]
+    command = _FORMER_COMMANDS.get(arguments[0], arguments[0])
+    rest = [*arguments[1:]]
+    options = _FORMER_OPTIONS
+    if command == "workflow":
+        options = _FORMER_WORKFLOW_OPTIONS
+        rest[:1] = [_FORMER_COMMANDS.get(word, word) for word in rest[:1]]
+    end = rest.index("--") if "--" in rest else len(rest)
+    return [command, *(_option(word, options) for word in rest[:end]), *rest[end:]]
+
+
+def _option(word: str, options: dict[str, str]) -> str:
+    name, equals, value = word.partition("=")
+    return options.get(name, name) + equals + value if name.startswith("--") else word
+
+
+@cache
+def _adapt_typer() -> None:
+    """Replace the two parts of typer that are slow to load, once in a process."""
+    commands: tuple[Any, ...] = (core.TyperCommand, core.TyperGroup)
+    for kind in commands:
+        kind.format_options = _write_panels
+    parameters: tuple[Any, ...] = (core.TyperOption, core.TyperArgument)
+    for kind in parameters:
+        if hasattr(kind, _READS):
+            kind.process_value = _reading(kind.process_value)
+
+
+def _write_panels(command: Any, context: Any, formatter: Any) -> None:
+    """Write a command's help as plain text: typer's own pages load rich, which takes longer than most commands."""
+    panels: defaultdict[str, list[tuple[str, str]]] = defaultdict(list)
+    for parameter in command.get_params(context):
+        if (row := parameter.get_help_record(context)) is not None:
+            usual = "Arguments" if parameter.param_type_name == "argument" else "Options"
+            panels[getattr(parameter, "rich_help_panel", None) or usual].append(row)
+    for name, each in getattr(command, "commands", {}).items():
+        if not each.hidden:
+            panels[each.rich_help_panel or "Commands"].append((name, each.get_short_help_str(1_000)))
+    for title, rows in panels.items():
+        formatter.write(panel(title, rows))
+
+
+def _reading(read: Callable[[Any, Any, Any], Any]) -> Callable[[Any, Any, Any], Any]:
+    """Read plain values without pydantic, which takes a quarter of a command's time to load.
+
+    Typer still reads every value that is not of its type already, and all values of a parameter with its own parser.
+    """
+
+    def process_value(self: Any, context: Any, value: Any) -> Any:
+        is_list = self.multiple or self.nargs != 1
+        wanted = (
+            self.type_descriptor.annotation if self.type_descriptor.parameter_info.parser is None else None
+        )
+        if value is None and not self.required:
+            found = () if is_list else None
+        elif not is_list and wanted in _PLAIN and type(value) is wanted:
+            found = value
+        elif is_list and wanted == list[str] and value and all(type(item) is str for item in value):
+            found = list(value)
+        else:
+            return read(self, context, value)
+        return found if self.callback is None else self.callback(context, self, found)
+
+    return process_value

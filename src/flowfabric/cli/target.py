@@ -12,11 +12,10 @@ from flowfabric.contract.errors import Misuse
 
 @dataclass(frozen=True, kw_only=True)
 class Target:
-    """What to connect to, and why it was chosen."""
+    """The URL to connect to, and its token."""
 
     url: str
     token: str | None
-    chosen_by: str
 
     @property
     def is_server(self) -> bool:
@@ -48,12 +47,7 @@ def choose(*, server: str | None, store: str | None, token: str | None) -> Targe
     if store and store.partition(":")[0].lower() in ("http", "https"):
         shown = public_url(store)
         raise Misuse(f"{shown!r} is a server's URL, not a store's", next=f"write --server {shown}")
-    if server:
-        return Target(url=server, token=token, chosen_by="--server")
-    if store:
-        return Target(url=store, token=None, chosen_by="--store")
-    url, why = choose_url()
-    return Target(url=url, token=token, chosen_by=why)
+    return Target(url=server or store or choose_url(), token=None if store else token)
 
 
 def choose_store(*, server: str | None, store: str | None) -> str:
@@ -66,7 +60,7 @@ def choose_store(*, server: str | None, store: str | None) -> str:
     if store:
         return store
     url = os.environ.get(URL_VARIABLE, "")
-    if not server and url and not Target(url=url, token=None, chosen_by=URL_VARIABLE).is_server:
+    if not server and url and not Target(url=url, token=None).is_server:
         return url
     dev = find_running_dev(Path.cwd())
     if dev is not None and server in (None, dev.url):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final
+from typing import Any, Final, TypeVar
 
 from flowfabric.client.progress import Report
 from flowfabric.contract import limits
@@ -29,6 +29,7 @@ CHUNK_BYTES: Final = limits.BODY_BATCH_MAX - 512 * 1024
 ITEM_BYTES: Final = 1_024
 """Room for an item's id, names and numbers."""
 
+Item = TypeVar("Item")
 Outcome = ExecutionCreated | ExecutionDuplicate | FlowFabricError
 
 
@@ -52,12 +53,16 @@ def _text(*texts: str | None) -> int:
 
 
 def next_chunk(
-    items: Sequence[ExecutionCreate], begin: int, count_max: int, bytes_max: int = CHUNK_BYTES
-) -> Sequence[ExecutionCreate]:
-    """Return what goes into one request from `begin` on: one item at least, however large it is."""
+    items: Sequence[Item],
+    begin: int,
+    count_max: int,
+    bytes_max: int = CHUNK_BYTES,
+    bytes_of: Callable[[Any], int] = request_bytes,
+) -> Sequence[Item]:
+    """Return the items of one request from `begin` on: one item at least, however large it is."""
     size = 0
     for index in range(begin, min(begin + count_max, len(items))):
-        size += request_bytes(items[index])
+        size += bytes_of(items[index])
         if size > bytes_max and index > begin:
             return items[begin:index]
     return items[begin : begin + count_max]
@@ -72,7 +77,7 @@ async def create_all(
 ) -> tuple[list[Outcome], FlowFabricError | None]:
     """Create every item, chunk by chunk, and return one outcome per item in the order given.
 
-    What is too large for something on the way, such as a proxy, is sent in smaller chunks; an item that is too large by
+    A chunk that a proxy finds too large is sent again in smaller ones; an item that is too large by
     itself is refused alone. After any other failure nothing more is sent: it is returned beside the outcomes so far and
     says what became of the others and how to submit them again.
 

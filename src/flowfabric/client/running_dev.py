@@ -26,12 +26,12 @@ FOLDER: Final = ".flowfabric"
 DEV_FILE: Final = "dev.json"
 DEV_LOCK: Final = "dev.lock"
 LOCK_PAUSES_S: Final = (0.01, 0.05, 0)
-"""Whoever looks whether a file is locked holds the lock for an instant."""
+"""A test for a lock holds that lock for an instant."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class RunningDev:
-    """What a running `dev` wrote about itself."""
+    """The description that a running `dev` wrote."""
 
     pid: int
     url: str
@@ -40,24 +40,24 @@ class RunningDev:
     app: str
 
 
-def choose_url() -> tuple[str, str]:
-    """Return the URL to use when none is given, and why: FLOWFABRIC_URL, the `dev` that runs here, or the default.
+def choose_url() -> str:
+    """Return the URL to use when none is named: FLOWFABRIC_URL, the `dev` that runs here, or the default.
 
     Raises: `Misuse` when the default is the `dev` of another project.
     """
     if url := os.environ.get(URL_VARIABLE):
-        return url, URL_VARIABLE
+        return url
     default = endpoint.DEFAULT_URL
     try:
         here = Path.cwd()
-    except FileNotFoundError:  # somebody removed the folder that this process is in
-        return default, "the default"
+    except FileNotFoundError:  # the working directory was removed
+        return default
     dev = find_running_dev(here)
     if dev is not None:
-        return dev.url, "the running dev"
+        return dev.url
     other = project_at(default)
     if other is None or here.is_relative_to(other) or other.is_relative_to(here):
-        return default, "the default"
+        return default
     raise Misuse(
         f"no server is named and no `flowfabric dev` runs in {here}; the default, {default}, is the one of {other}: "
         f"start one here, or name the server that you mean, such as {default}",
@@ -91,7 +91,7 @@ def read_running_dev(folder: Path) -> RunningDev | None:
 
 
 def write_running_dev(folder: Path, dev: RunningDev) -> None:
-    """Write what other programs need to find a `dev`; whoever writes holds the lock in the folder."""
+    """Write the description by which other programs find a `dev`; the caller holds the folder's lock."""
     partial = folder / f"{DEV_FILE}.{dev.pid}"
     # The store's URL may hold a password.
     partial.touch(mode=0o600)
@@ -129,7 +129,7 @@ def _note_of(url: str) -> Path:
 
 
 def try_lock(descriptor: int) -> bool:
-    """Lock a file for as long as this process lives; return whether nobody else had."""
+    """Lock a file for as long as this process lives; return whether it was free."""
     for pause_s in LOCK_PAUSES_S:
         with suppress(OSError):
             if _lock(descriptor, shared=False):

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
+from flowfabric.client.batches import next_chunk
 from flowfabric.contract import limits
 from flowfabric.contract.errors import FlowFabricError, PayloadTooLarge, from_code
 from flowfabric.contract.execution import ItemRefused
@@ -33,9 +34,10 @@ async def deliver_all(
     Raises: what a request failed with. Later signals were not sent then; with the same keys all can be sent again.
     """
     outcomes: list[Outcome] = []
-    for chunk in _chunks(signals):
+    while len(outcomes) < len(signals):
+        chunk = next_chunk(signals, len(outcomes), limits.CREATE_MANY_MAX, CHUNK_BYTES, _request_bytes)
         try:
-            delivered = await deliver_many(SignalDeliverMany(signals=chunk))
+            delivered = await deliver_many(SignalDeliverMany(signals=tuple(chunk)))
         except PayloadTooLarge as error:
             if len(chunk) > 1:
                 raise
@@ -43,20 +45,6 @@ async def deliver_all(
         else:
             outcomes += map(_outcome, delivered.results)
     return outcomes
-
-
-def _chunks(signals: Sequence[SignalDeliver]) -> Iterator[tuple[SignalDeliver, ...]]:
-    chunk: list[SignalDeliver] = []
-    size = 0
-    for signal in signals:
-        more = _request_bytes(signal)
-        if chunk and (len(chunk) == limits.CREATE_MANY_MAX or size + more > CHUNK_BYTES):
-            yield tuple(chunk)
-            chunk, size = [], 0
-        chunk.append(signal)
-        size += more
-    if chunk:
-        yield tuple(chunk)
 
 
 def _request_bytes(signal: SignalDeliver) -> int:

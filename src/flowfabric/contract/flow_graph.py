@@ -93,7 +93,7 @@ class FlowMember(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         if self.input.content_type != JSON_CONTENT_TYPE:
             raise InvalidInput("results go into JSON only", field="members.after")
         if not all(place.startswith("/") for place in places):
-            return  # one result is all of the input, and nobody knows yet what that has
+            return  # one result is all of the input, and its shape is not known yet
         document = msgspec.json.decode(self.input.data)
         for place in places:
             try:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
-from typing import Any, Protocol, TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
@@ -18,14 +18,25 @@ Page = TypeVar("Page", bound=_Page)
 Item = TypeVar("Item")
 
 
-async def pages(read: Callable[[Query], Awaitable[Page]], query: Query) -> AsyncGenerator[Page]:
-    """Yield every page, from the query's cursor on."""
-    while True:
-        page = await read(query)
-        yield page
-        if page.next_cursor is None:
-            return
-        query = msgspec.structs.replace(query, cursor=page.next_cursor)
+def pages(read: Callable[[Query], Awaitable[Page]], query: Query) -> AsyncIterator[Page]:
+    """Iterate over every page, from the query's cursor on."""
+    return _Pages(read, query)
+
+
+class _Pages(AsyncIterator[Page]):
+    """No generator: a caller may stop early without closing it."""
+
+    def __init__(self, read: Callable[[Any], Awaitable[Page]], query: msgspec.Struct) -> None:
+        self._read: Final = read
+        self._query: msgspec.Struct | None = query
+
+    async def __anext__(self) -> Page:
+        if self._query is None:
+            raise StopAsyncIteration
+        page = await self._read(self._query)
+        cursor = page.next_cursor
+        self._query = None if cursor is None else msgspec.structs.replace(self._query, cursor=cursor)
+        return page
 
 
 async def read_up_to(

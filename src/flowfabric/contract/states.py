@@ -23,7 +23,7 @@ class LifecyclePhase(StrEnum):
 
 
 class OwnershipState(StrEnum):
-    """Whether somebody may mutate it."""
+    """The state of its lease."""
 
     UNOWNED = "unowned"
     LEASED = "leased"
@@ -211,7 +211,7 @@ _PENDING: Final = (
 )
 
 FRESH: Final = frozenset({A.PENDING_FIRST_ATTEMPT, A.PENDING_REPLAY_ATTEMPT})
-"""What the next claim starts is a run."""
+"""The attempt states from which a claim begins a run anew."""
 
 ELIGIBLE: Final = {
     a: _vector(P.RUNNABLE, W.UNOWNED, E.ELIGIBLE_NOW, B.WAITING_FOR_WORKER, T.NONE, a) for a in _PENDING
@@ -384,11 +384,11 @@ class LeaseEventName(StrEnum):
     SIGNALLED = "signalled"
     """A signal was accepted; `reason` says what it did."""
     RESUMED = "resumed"
-    """What it waited for has happened, or an operator let it go on."""
+    """Its condition is met, or an operator let it go on."""
     SOFT_LIMIT = "soft_limit"
-    """What it used passed soft limits of budgets, which `reason` names."""
+    """Its usage passed soft limits of budgets, which `reason` names."""
     ENDED = "ended"
-    """The run ended while nobody held a lease: a completion event, not part of the lease history."""
+    """The run ended without a lease: a completion event, not part of the lease history."""
 
 
 class GrantPurpose(StrEnum):
@@ -400,7 +400,7 @@ class GrantPurpose(StrEnum):
 
 
 class CancelSource(StrEnum):
-    """Who cancels or acts: the holder of the lease (fenced), an operator, a workflow or the system."""
+    """The origin of an action: the holder of the lease (fenced), an operator, a workflow or the system."""
 
     LEASE_HOLDER = "lease_holder"
     OPERATOR_OVERRIDE = "operator_override"

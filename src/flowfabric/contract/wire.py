@@ -59,7 +59,7 @@ class WireRequest(msgspec.Struct, frozen=True):
 
 
 class ErrorBody(msgspec.Struct, frozen=True, kw_only=True):
-    """What every error answer holds under `error`."""
+    """The object under `error` in every error answer."""
 
     code: str
     message: str
@@ -231,7 +231,7 @@ def _without_payload(shape: Shape, command: Any, body: bytes) -> bytes | None:
         data = payload.data
         start = body.find(data[:_CONTROL_BYTES_MIN])
         end = start + len(data)
-        # What a colon follows is a key that looks like the payload.
+        # A match before a colon is a key that looks like the payload.
         if start >= 0 and body[end : end + 1] in _AFTER_VALUE and body.startswith(data, start):
             return body[:start] + body[end:]
     return body if len(body) <= _CONTROL_BYTES_MAX else None
@@ -387,12 +387,12 @@ def _single(name: str, texts: list[str]) -> str:
 
 
 def _number(
-    pattern: re.Pattern[str], kind: Callable[[str], Any], what: str
+    pattern: re.Pattern[str], kind: Callable[[str], Any], expected: str
 ) -> Callable[[str, list[str]], Any]:
     def read(name: str, texts: list[str]) -> Any:
         text = _single(name, texts)
         if pattern.fullmatch(text) is None:
-            raise InvalidInput(f"{name} must be {what}", field=name)
+            raise InvalidInput(f"{name} must be {expected}", field=name)
         return kind(text)
 
     return read

@@ -38,7 +38,7 @@ class Shape(msgspec.Struct, frozen=True):
     names: tuple[str, ...]
     """The contract's field names that the wire type carries."""
     plain: tuple[str, ...]
-    """Those that are the same on the wire."""
+    """The fields that are the same on the wire."""
     read_plain: Callable[[Any], tuple[Any, ...]]
     """Read them all at once, of either type."""
 

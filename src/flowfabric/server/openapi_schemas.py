@@ -57,7 +57,7 @@ class Components:
         self._kinds: dict[str, type] = {}
 
     def learn(self, kind: type) -> None:
-        """Remember a contract type and those inside it, so that their wire forms can be described."""
+        """Remember a contract type and the types inside it, so that their wire forms can be described."""
         for found in _types_in(kind, set()):
             known = self._kinds.setdefault(found.__name__, found)
             assert known is found, f"two types are called {found.__name__}"
@@ -84,8 +84,8 @@ class Components:
     def field(self, kind: type[msgspec.Struct], name: str, annotation: Any) -> Schema:
         """Return the schema of one field of a record, for a parameter: never null, described."""
         schema = _refined(annotation, self.schema(reduce(or_, members_of(annotation))))
-        said = field_docs(kind).get(name)
-        return {**schema, "description": said} if said else schema
+        docs = field_docs(kind).get(name)
+        return {**schema, "description": docs} if docs else schema
 
     def add(self, name: str, schema: Schema) -> Schema:
         """Add a component written by hand and return a reference to it."""
@@ -107,17 +107,17 @@ class Components:
             del finished["required"]
         if kind is None or not issubclass(kind, msgspec.Struct):
             return finished
-        said = field_docs(kind)
+        docs = field_docs(kind)
         properties: dict[str, Schema] = finished.get("properties", {})
         for field in msgspec.structs.fields(kind):
             if Payload in members_of(field.type):
-                _describe_payload(properties, field.name, said.get(field.name))
+                _describe_payload(properties, field.name, docs.get(field.name))
                 continue
             schema = properties.get(field.name)
             if schema is None:
                 continue
             schema = _refined(field.type, schema)
-            sentences = [said[field.name]] if field.name in said else []
+            sentences = [docs[field.name]] if field.name in docs else []
             if schema.get("default") and isinstance(schema["default"], dict):
                 # Generators give up on records whose fields are other records by default.
                 sentences.append(f"Default: `{json.dumps(schema.pop('default'))}`.")
@@ -172,9 +172,9 @@ def _refined(annotation: Any, schema: Schema) -> Schema:
     return refined
 
 
-def _describe_payload(properties: dict[str, Schema], name: str, said: str | None) -> None:
+def _describe_payload(properties: dict[str, Schema], name: str, docs: str | None) -> None:
     sentence = "Any JSON value, kept exactly as received."
-    properties[name] = {"description": f"{said} {sentence}" if said else sentence}
+    properties[name] = {"description": f"{docs} {sentence}" if docs else sentence}
     properties[f"{name}_base64"] = {
         "type": "string",
         "contentEncoding": "base64",

@@ -25,6 +25,7 @@ from flowfabric.contract.backend import Backend
 from flowfabric.contract.errors import FlowFabricError, Misuse
 from flowfabric.contract.ids import Lane
 from flowfabric.contract.lane import LaneList, LaneSetState
+from flowfabric.contract.paging import pages
 from flowfabric.contract.states import Durability, LaneState
 from flowfabric.deadlines import within
 from flowfabric.engine.supervisor import Engine, Supervisor
@@ -106,7 +107,7 @@ class _Server(uvicorn.Server):
         asyncio.get_running_loop().call_later(self._delay_s, self.stop)
 
     def _on_interrupt(self) -> None:
-        """Stop at once: a person waits for it, or whoever sent the first signal does not want to."""
+        """Stop at once, after Ctrl-C or a second signal."""
         self.force_exit = self.should_exit
         self.stop()
 
@@ -116,14 +117,14 @@ class _Server(uvicorn.Server):
         self._stopping.set()
 
     async def main_loop(self) -> None:
-        """Keep the date of answers right until it is told to stop; uvicorn itself looks ten times a second."""
+        """Keep the date of answers right until the stop; uvicorn itself looks ten times a second."""
         while not await self.on_tick(0):
             with suppress(TimeoutError):
                 async with within(DATE_EVERY_S):
                     await self._stopping.wait()
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        """Take no more connections, and end those there are with what is asked on them, within the grace."""
+        """Take no more connections, and close the open ones after their requests, within the grace."""
         if self._application is not None:
             self._application.drain()
         await self._stop_listening(sockets or [])
@@ -136,13 +137,13 @@ class _Server(uvicorn.Server):
         late = list(state.tasks)
         for task in late:
             task.cancel()
-        if late:  # their clients are told
+        if late:  # their clients get an answer
             await asyncio.wait(late, timeout=GIVING_UP_S)
         for connection in list(state.connections):
             connection.transport.abort()
 
     async def _stop_listening(self, sockets: list[socket.socket]) -> None:
-        """Close the listening sockets, with nobody left in their queues: the system would reset those connections."""
+        """Close the listening sockets once their queues are empty: the system would reset queued connections."""
         loop = asyncio.get_running_loop()
         for listening_socket in sockets:
             with suppress(NotImplementedError):  # Windows
@@ -216,17 +217,10 @@ async def check_durability(backend: Backend, required: Durability | None) -> Non
 
 
 async def seed_lanes(backend: Backend, lanes: tuple[str, ...]) -> None:
-    """Create the configured lanes that do not exist yet, without touching the state of those that do."""
+    """Create the configured queues that do not exist yet; existing ones keep their state."""
     if not lanes:
         return
-    known: set[str] = set()
-    cursor: str | None = None
-    while True:
-        page = await backend.lane.list(LaneList(cursor=cursor))
-        known.update(lane.lane for lane in page.lanes)
-        cursor = page.next_cursor
-        if cursor is None:
-            break
+    known = {info.lane async for page in pages(backend.lane.list, LaneList()) for info in page.lanes}
     for lane in lanes:
         if lane not in known:
             await backend.lane.set_state(LaneSetState(lane=Lane(lane), state=LaneState.ACTIVE))
