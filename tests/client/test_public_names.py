@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import subprocess
 import sys
 import tomllib
@@ -11,6 +12,7 @@ import pytest
 
 import flowfabric
 from flowfabric.contract.errors import BY_CODE
+from flowfabric.contract.operations import OPERATIONS
 
 
 def test_importing_the_package_imports_nothing_else() -> None:
@@ -31,6 +33,25 @@ def test_every_public_name_exists(name: str) -> None:
     """Each name in `__all__` can be imported and is listed by dir()."""
     assert getattr(flowfabric, name) is not None
     assert name in dir(flowfabric)
+
+
+def _released() -> dict[str, list[str]]:
+    _, *blocks = Path(__file__).with_name("released_names.txt").read_text(encoding="utf-8").split("\n\n")
+    return {module: names.split() for module, _, names in (block.partition(":") for block in blocks)}
+
+
+@pytest.mark.parametrize(("module", "names"), _released().items(), ids=_released())
+def test_every_released_name_still_imports(module: str, names: list[str]) -> None:
+    """The public names, the records of operations, the errors and the imports of the manual stay where they are."""
+    exec(f"from {module} import {', '.join(names)}", {})
+
+
+def test_records_of_operations_are_in_the_module_of_their_concept() -> None:
+    """The reference's sentence about `client.stores` holds for every command and reply."""
+    for operation in OPERATIONS.values():
+        module = importlib.import_module(f"flowfabric.contract.{operation.concept}")
+        for kind in (operation.command, *operation.replies):
+            assert getattr(module, kind.__name__) is kind
 
 
 def test_what_a_handler_is_annotated_with_is_public() -> None:
