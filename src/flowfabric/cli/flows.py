@@ -12,7 +12,6 @@ from flowfabric.cli import output
 from flowfabric.cli.command import Session, connected
 from flowfabric.cli.flow_submitting import NamespaceName, Watch, submit
 from flowfabric.cli.identify import naming, resolve, short
-from flowfabric.cli.mermaid import graph
 from flowfabric.cli.options import Cursor, Limit, Timeout, argument, option
 from flowfabric.contract import ids, limits
 from flowfabric.contract.errors import FlowAlreadyTerminal, FlowNotFound, Misuse
@@ -91,6 +90,7 @@ async def describe(
     """Show a workflow as a tree: what each member does, what it waits for, and why something did not succeed."""
     from flowfabric.cli.flow_lines import show
     from flowfabric.cli.flow_tree import Tree, in_words
+    from flowfabric.cli.mermaid import graph
 
     client = await session.client()
     tree = await Tree.read(client, await _resolve(client, flow_id))

@@ -156,7 +156,9 @@ def shape_of(kind: type[msgspec.Struct], left_out: frozenset[str] = NOTHING, str
             shape = shape_of(inner, NOTHING, strict)
             nested.append((field.name, many, shape, inner))
             annotation = tuple[shape.wire, ...] if many else shape.wire
-        default = msgspec.field(default=field.default, default_factory=field.default_factory)
+        default = field.default
+        if field.default_factory is not msgspec.NODEFAULT:
+            default = msgspec.field(default_factory=field.default_factory)
         definitions.append((field.name, annotation, default))
     config = kind.__struct_config__
     wire = msgspec.defstruct(

@@ -10,8 +10,6 @@ import inspect
 import json
 import typing
 from collections.abc import Iterator, Mapping
-from functools import reduce
-from operator import or_
 from typing import Any, Final, cast
 
 import msgspec
@@ -83,7 +81,8 @@ class Components:
 
     def field(self, kind: type[msgspec.Struct], name: str, annotation: Any) -> Schema:
         """Return the schema of one field of a record, for a parameter: never null, described."""
-        schema = _refined(annotation, self.schema(reduce(or_, members_of(annotation))))
+        never_null = typing.Union[members_of(annotation)]  # noqa: UP007 -- the members are known when it runs
+        schema = _refined(annotation, self.schema(never_null))
         docs = field_docs(kind).get(name)
         return {**schema, "description": docs} if docs else schema
 
