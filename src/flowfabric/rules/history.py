@@ -1,4 +1,4 @@
-"""What ended, over time and by task: pure functions of what a store found.
+"""Finished runs over time and by task: pure functions of the runs or counts that a store found.
 
 A store that keeps counts keeps them by the minute, so every answer begins with a whole one.
 """
@@ -16,6 +16,9 @@ from flowfabric.contract.ids import ExecutionId, Kind, Namespace
 MINUTE_MS: Final = 60_000
 TIMED_MAX: Final = 1_000
 """So many of the latest that succeeded say how long a task takes."""
+TIMED_MIN: Final = 50
+TIMED_OF_ALL: Final = 20_000
+"""About so many are looked at over all tasks."""
 
 
 class Ended(NamedTuple):
@@ -74,6 +77,11 @@ def slices_since(from_ms: int, now_ms: int, size_ms: int, most: int) -> Slices:
 def slices(command: ExecutionHistory, now_ms: int) -> Slices:
     """Divide the time that is asked about."""
     return slices_since(command.from_ms, now_ms, command.slice_ms, SLICES_MAX)
+
+
+def timed_most(tasks: int) -> int:
+    """Return how many runs of each of so many tasks are timed."""
+    return max(TIMED_MIN, min(TIMED_MAX, TIMED_OF_ALL // max(1, tasks)))
 
 
 def over_time(

@@ -1,10 +1,10 @@
-"""What the indexes of all partitions say: counts by state, lane and kind, and who can be claimed or is held."""
+"""Reads of the indexes of all partitions: counts by state, queue and task, and the runs that are ready or held."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from flowfabric.backends import reply
 from flowfabric.backends.valkey.calling import Calls
@@ -12,21 +12,24 @@ from flowfabric.backends.valkey.catalog import Catalog, Route
 from flowfabric.backends.valkey.keys import Partition, Partitions
 from flowfabric.backends.valkey.merging import Place
 from flowfabric.contract import limits, projections
-from flowfabric.contract.execution import ExecutionCount, ExecutionCounts
+from flowfabric.contract.execution import ExecutionCount, ExecutionCounts, ExecutionHistory, ExecutionList
 from flowfabric.contract.ids import ExecutionId, Kind, Lane, Namespace
 
 PARTITIONS_AT_ONCE: Final = 64
 
 
-class Filter(Protocol):
-    """What is wanted."""
+Filter = ExecutionCount | ExecutionList | ExecutionHistory
 
-    @property
-    def namespace(self) -> str | None: ...
-    @property
-    def lane(self) -> str | None: ...
-    @property
-    def kind(self) -> str | None: ...
+
+def routes_of(catalog: Catalog, wanted: Filter) -> dict[str, Route]:
+    """Return the routes of the namespace, queue and task that a command names, by id."""
+    return {
+        route.rid: route
+        for route in catalog.all_routes()
+        if wanted.namespace in (None, route.namespace)
+        and wanted.lane in (None, route.lane)
+        and wanted.kind in (None, route.kind)
+    }
 
 
 class Live:
@@ -39,7 +42,7 @@ class Live:
 
     async def count(self, wanted: ExecutionCount) -> ExecutionCounts:
         """Count executions by state, lane and kind, and find since when the oldest could have run."""
-        routes = self._routes(wanted)
+        routes = routes_of(self._catalog, wanted)
         rows: list[tuple[str, str, str, int, int]] = []
         for found in await self._everywhere("execution_count", routes, most=0):
             for state, rid, count, oldest, _ in zip(*(found[at::5] for at in range(5)), strict=True):
@@ -51,7 +54,9 @@ class Live:
         self, namespace: str | None, tasks: Sequence[tuple[Lane, Kind]], most: int
     ) -> list[list[ExecutionId]]:
         """Return the first of those that can be claimed, for each task in its lane: some of every partition."""
-        routes = self._routes(ExecutionCount(namespace=None if namespace is None else Namespace(namespace)))
+        routes = routes_of(
+            self._catalog, ExecutionCount(namespace=None if namespace is None else Namespace(namespace))
+        )
         wanted = {rid: route for rid, route in routes.items() if (route.lane, route.kind) in tasks}
         every = self._partitions.all
         found: dict[tuple[str, str], list[ExecutionId]] = {task: [] for task in tasks}
@@ -67,7 +72,7 @@ class Live:
     async def places(self, wanted: Filter, *, ready: bool, held: bool) -> list[Place] | None:
         """Return who can be claimed, and whose lease is held or lost; None when there are too many to look at."""
         most = limits.LIST_LOOKED_AT_MAX
-        routes = self._routes(wanted)
+        routes = routes_of(self._catalog, wanted)
         # At first each partition tells only its share: where there are too many, that shows it.
         share = most // len(self._partitions.all)
         answers = await self._everywhere("execution_find", routes, ready=ready, held=held, most=share)
@@ -83,15 +88,6 @@ class Live:
                 for uuid, at_ms in zip(found[::2], found[1::2], strict=True)
             ]
         return places if len(places) <= most else None
-
-    def _routes(self, wanted: Filter) -> dict[str, Route]:
-        return {
-            route.rid: route
-            for route in self._catalog.all_routes()
-            if wanted.namespace in (None, route.namespace)
-            and wanted.lane in (None, route.lane)
-            and wanted.kind in (None, route.kind)
-        }
 
     async def _everywhere(self, name: str, routes: dict[str, Route], **given: Any) -> Sequence[list[Any]]:
         """Call a function on every partition."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Iterable, Sequence
+from itertools import repeat
 from typing import Any, Final, Self
 
 from flowfabric.backends.valkey.calling import Calls
@@ -87,30 +88,23 @@ class Merged:
             source.piece = max(source.piece, share)
         while len(places) < count:
             await self._fill()
-            heads = [(source.found[0], at) for at, source in enumerate(self._sources) if source.found]
-            if not heads:
+            sources = [source for source in self._sources if source.found]
+            if not sources:
                 break
-            heads.sort(reverse=self._is_newest)
-            self._take(heads, places, count)
+            self._take(sources, places, count)
         return places
 
-    def _take(self, heads: list[tuple[Place, int]], places: list[Place], count: int) -> None:
+    def _take(self, sources: Sequence[Source], places: list[Place], count: int) -> None:
         """Take entries in order until one source runs out whose next entry is not known."""
-        entry = _Newest if self._is_newest else _Oldest
-        heap = [entry(place, at) for place, at in heads]
-        while heap and len(places) < count:
-            first = heap[0]
-            source = self._sources[first.at]
-            place = source.found.popleft()
-            # Who has just changed its state may be found in two indexes.
+        each = (zip(tuple(source.found), repeat(at)) for at, source in enumerate(sources))
+        for place, at in heapq.merge(*each, reverse=self._is_newest):
+            source = sources[at]
+            source.found.popleft()
+            # A run that has just changed its state may be found in two indexes.
             if place != self._latest:
                 places.append(place)
                 self._latest = place
-            if source.found:
-                heapq.heapreplace(heap, entry(source.found[0], first.at))
-            elif source.pieces.done:
-                heapq.heappop(heap)
-            else:
+            if len(places) == count or not (source.found or source.pieces.done):
                 return
 
     async def _fill(self) -> None:
@@ -137,25 +131,3 @@ class Merged:
 def _feed(source: Source, partition: Partition, entries: Sequence[Any]) -> None:
     source.take((at_ms, uuid, partition.number) for at_ms, uuid in source.pieces.feed(entries))
     source.piece = min(source.piece * GROWTH, PIECE_MAX)
-
-
-class _Oldest:
-    """An entry in a heap whose top is the oldest."""
-
-    __slots__ = ("at", "place")
-
-    def __init__(self, place: Place, at: int) -> None:
-        self.place = place
-        self.at = at
-
-    def __lt__(self, other: _Oldest) -> bool:
-        return self.place < other.place
-
-
-class _Newest(_Oldest):
-    """An entry in a heap whose top is the newest."""
-
-    __slots__ = ()
-
-    def __lt__(self, other: _Oldest) -> bool:
-        return self.place > other.place
