@@ -1,4 +1,4 @@
-"""What people are told of a limit that holds work back."""
+"""The sentence that explains a limit that holds a run back."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from flowfabric.contract.limit import Held, HeldBy
 
 
 def told(held: Held) -> str:
-    """Say in one sentence what holds an execution back, and what would let it run."""
+    """Name the limit that holds a run back, with its numbers."""
     what = f"{held.concept} {held.name}"
     match held.reason:
         case HeldBy.RUNNING if not held.maximum:
@@ -15,6 +15,8 @@ def told(held: Held) -> str:
             return (
                 f"{what} lets {held.maximum} run, and {held.used} do: it runs when enough of them have ended"
             )
+        case HeldBy.RUNNING if held.used < held.maximum:
+            return f"{what} has room, and earlier work goes first"
         case HeldBy.RUNNING:
             slots = "its only slot" if held.maximum == 1 else f"all {held.maximum} slots"
             return f"{what} has {slots} in use: the next one that ends lets it run"

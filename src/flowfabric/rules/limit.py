@@ -197,13 +197,13 @@ def closed(limit: Limit, standing: Standing) -> int:
 
 def behind(limit: Limit, standing: Standing) -> Held:
     """Say that there is room, and others are first."""
-    maximum = limit.max_running if limit.max_running is not None else limit.max_starts or 0
+    has_slots = limit.max_running is not None
     return Held(
         reason=HeldBy.RUNNING,
         concept=limit.concept,
         name=limit.name,
-        used=standing.running,
-        maximum=max(1, maximum),
+        used=standing.running if has_slots else 0,
+        maximum=max(1, (limit.max_running if has_slots else limit.max_starts) or 0),
     )
 
 

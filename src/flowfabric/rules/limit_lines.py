@@ -27,6 +27,8 @@ from flowfabric.rules.execution import hurry
 if TYPE_CHECKING:
     from flowfabric.rules.limit_book import Book
 
+CHECKED_AFTER_MS: Final = 2_000
+"""How long the first run of a line has to use new room, before the timers check the line."""
 _PIECE: Final = msgspec.msgpack.Decoder(tuple[Waiter, ...])
 
 
@@ -152,8 +154,11 @@ def call_up(book: Book) -> tuple[tuple[Call, ...], Sequence[str]]:
                     calls.append(Call(first))
                     continue
                 at_ms = held.until_ms
-                if at_ms is not None and at_ms != first.until_ms:
-                    # There will be room by itself, and no other decision may notice it.
+                if at_ms is None:
+                    break
+                # Room comes by itself: the first run wakes then. If it has gone meanwhile, the timers call the next.
+                book.check_by(at_ms + CHECKED_AFTER_MS)
+                if at_ms != first.until_ms:
                     join(book, key, name, replace(first, until_ms=at_ms))
                     calls.append(Call(first, at_ms))
                 break

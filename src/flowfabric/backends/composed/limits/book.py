@@ -32,6 +32,8 @@ from flowfabric.rules.limit import Room
 from flowfabric.rules.limit_book import (
     ALL_HOLDERS,
     HOLDER,
+    LIMIT,
+    STANDING,
     Book,
     NotLoaded,
     holder_key,
@@ -276,7 +278,7 @@ class SharedBook:
     # Holders whose release never came -----------------------------------------------------------------------------
 
     async def check(self) -> None:
-        """Take back the shares of runs whose leases are over."""
+        """Take back the shares of runs whose leases are over, and call from lines whose first run has gone."""
         due: list[Holder] = await self.decide(
             lambda book: [holder for holder in book.holders() if holder.check_at_ms <= book.now_ms],
             (ALL_HOLDERS,),
@@ -286,8 +288,12 @@ class SharedBook:
             some = [holder.execution_id for holder in due[start : start + AT_ONCE]]
             found = await asyncio.gather(*map(self.lease_of, some))
             leases |= {each: lease for each, lease in zip(some, found, strict=True) if lease is not None}
-        wants = wants_of_standings(key for holder in due for key in holder.shares)
-        await self.decide(lambda book: admission.release_lost(book, due, leases), (ALL_HOLDERS, *wants))
+
+        def rule(book: Book) -> None:
+            admission.release_lost(book, due, leases)
+            book.touch_lines()
+
+        await self.decide(rule, (ALL_HOLDERS, (LIMIT, None), (STANDING, None)))
         if time.monotonic() >= self._swept_at + SWEPT_AFTER_S:
             self._swept_at = time.monotonic()
             await self.decide(Book.sweep)
