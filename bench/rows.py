@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from bench.flows import CHAIN
+from bench.flows import CHAIN, SHAPES
 from bench.measure import ROUND_S
 from bench.stores import CLUSTER, POSTGRES, SQLITE, VALKEY
 
@@ -154,6 +154,13 @@ def _chain(figures: Figures) -> str:
 
 def _chains(figures: Figures) -> str:
     return f"{figures['flows_per_s']:.0f} flows/s · {rate(figures)}"
+
+
+def _price(figures: Figures) -> str:
+    plain = figures["plain_ms"]
+    return f"plain {plain:.1f} ms CPU · " + " · ".join(
+        f"{shape} {figures[f'{shape}_ms'] / plain:.1f}x" for shape in SHAPES if shape != "plain"
+    )
 
 
 def _fan(figures: Figures) -> str:
@@ -319,7 +326,7 @@ def _waits(*, quick: bool) -> list[Row]:
         Row("resume", "signal to handler running again / submit to start", "resume", {"count": 20 if quick else 200},
             _resume, dict.fromkeys(ALL, "<= 1.5x")),
         Row("naps", f"{2 * many:,} runs that sleep until the same instant: how late they go on", "naps",
-            {"count": 2 * many, "sleeps_s": 3 if quick else 10}, _wake, dict.fromkeys(ALL, "p50 < 1,000 ms")),
+            {"count": 2 * many, "sleeps_s": 3 if quick else 10}, _change, dict.fromkeys(ALL, "p50 < 1,000 ms")),
         Row("at_rest", f"server and store, {suspended:,} executions suspended", "at_rest",
             {"suspended": suspended, "seconds": seconds}, _at_rest, dict.fromkeys(ALL, "as without them"), once=True),
         Row("steps_1", "steps of one handler", "steps", {"handlers": 1, "each": steps}, rate, ALL, group="steps"),
@@ -342,6 +349,8 @@ def _flows(*, quick: bool) -> list[Row]:
             {SQLITE: "<= 15x", **dict.fromkeys(BOTH_VALKEY, "<= 20x"), POSTGRES: "<= 15x"}),
         Row("chains", f"chains of {CHAIN} at once, 16 slots", "chains", {"count": 10 if quick else 100, "slots": 16},
             _chains, dict.fromkeys(ALL, ">= 138 flows/s")),
+        Row("price", f"workflows and calls of {CHAIN} tasks / {CHAIN + 1} plain tasks", "price",
+            {"count": 1 if quick else 15, "at_once": 1}, _price, dict.fromkeys(ALL, "map, chain, join <= 3x")),
         Row("fan", f"1 -> {width:,} -> 1, 16 slots", "fan", {"width": width, "slots": 16}, _fan, ALL, once=True),
         Row("losers", f"the first of {width:,} that run", "losers", {"width": width}, _losers, ALL, once=True),
         Row("large_flow", f"submit a flow of {layers['width'] * layers['layers']:,} members", "large_flow", layers,
