@@ -93,8 +93,6 @@ class Admission:
         self._lines: Final = Lines(decided, self.book, spawn)
         self._claim_ids: Final = ClaimIds()
         self._streak = 0
-        self.books: Final = self.book
-        self.forget: Final = self.implied.expire
         self._streak_ends_at = 0.0
 
     async def refresh(self) -> None:

@@ -179,10 +179,6 @@ class SharedBook:
         """
         return await self.submit(Request(rule, wants, creates=creates)).outcome()
 
-    async def ask(self, rule: Rule, wants: Iterable[Wanted], *, makes: bool) -> Any:
-        """Call `decide` by its former name."""
-        return await self.decide(rule, wants, creates=makes)
-
     def submit(self, request: Request) -> Request:
         """Queue a request."""
         self._queue.append(request)
