@@ -12,10 +12,9 @@ from flowfabric.backends.postgres.catalog import Catalog
 from flowfabric.contract import limits
 from flowfabric.contract.execution import ExecutionCreate
 from flowfabric.contract.ids import Kind, Lane, Namespace, WorkerId, WorkerInstance
-from flowfabric.contract.lane import LaneList, LaneSetState
+from flowfabric.contract.lane import LaneList
 from flowfabric.contract.lease import LeaseClaim
 from flowfabric.contract.policies import ExecutionPolicy, KindDefaults, RoutingRequirements
-from flowfabric.contract.states import LaneState
 from flowfabric.contract.worker import WorkerRegister
 from tests.backends.postgres.work import asleep, opened, store_of
 from tests.backends.working import claim, create, served, until, waiting
@@ -69,10 +68,6 @@ async def test_routes_are_found_by_who_may_take_them(place: str) -> None:
         }
         assert await described(catalog, claiming("c")) == set()
         assert await catalog.fitting(claiming("a")) is await catalog.fitting(claiming("a"))
-        await backend.lane.set_state(LaneSetState(lane=Lane("a"), state=LaneState.PAUSED))
-        await catalog.refresh()
-        assert catalog.lane_state("a") is LaneState.PAUSED
-        assert catalog.lane_state("b") is catalog.lane_state("c") is LaneState.ACTIVE
 
 
 async def test_a_process_that_heard_nothing_yet_claims_new_work(place: str) -> None:

@@ -23,8 +23,8 @@ from tests.postgres.servers import Node, single_node
 from tests.proxy import Proxy
 
 CANCEL: Final = (
-    "WITH done AS MATERIALIZED (SELECT ff._store(e, ff._finish(e, 'cancelled', ff.now_ms(), NULL, "
-    "ARRAY['cancelled', 'cancelled', 'r'])) FROM ff.execution e WHERE e.partition = $1 AND e.id = $2) "
+    "WITH done AS MATERIALIZED (SELECT ff._store(e, ff._finish(e, 'cancelled', ff.now_ms(), NULL)) "
+    "FROM ff.execution e WHERE e.partition = $1 AND e.id = $2) "
     "SELECT CASE WHEN count(*) <> 1 THEN 'absent' END AS code FROM done"
 )
 LOCKS: Final = (

@@ -1,4 +1,4 @@
-"""What this process knows of lanes, routes and the defaults of kinds: a copy, read again when the store's changes.
+"""This process's copy of the routes and of the defaults of tasks, read again when the store's changes.
 
 Every change is announced, and the copy is looked at again every few seconds in case an announcement was lost; but
 nothing relies on either: a claim names the latest route it knows and a create the defaults it went by, the function
@@ -22,7 +22,6 @@ from flowfabric.backends.postgres.store import Store
 from flowfabric.contract.gates import fits
 from flowfabric.contract.lease import LeaseClaim, LeaseGrant
 from flowfabric.contract.policies import KindDefaults
-from flowfabric.contract.states import LaneState
 
 STALE: Final = "stale_catalog"
 """What a function answers a caller whose copy is not fresh."""
@@ -42,14 +41,13 @@ class Route(msgspec.Struct, frozen=True):
 
 
 class Catalog:
-    """Lanes, routes and defaults as this process knows them."""
+    """Routes and defaults as this process knows them."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._sql = store.sql("sql/queries/catalog.sql")
         self._routes: Final[dict[int, Route]] = {}
         self._by_lane: Final[dict[tuple[str, str], list[Route]]] = {}
-        self._lanes: dict[str, LaneState] = {}
         self._published: dict[tuple[str, str], Published] = {}
         self._fitting: Final[dict[tuple[object, ...], tuple[int, ...]]] = {}
         self._known = 0
@@ -109,14 +107,10 @@ class Catalog:
         known = self._published.get((namespace, kind))
         return known.defaults if known is not None else None
 
-    def lane_state(self, lane: str) -> LaneState:
-        """Return a lane's state; one that was never used is active."""
-        return self._lanes.get(lane, LaneState.ACTIVE)
-
     # Learning -----------------------------------------------------------------------------------------------------
 
     def invalidate(self) -> None:
-        """Note that the store's lanes, routes or defaults changed, or may have: the next use reads them."""
+        """Note that the store's routes or defaults changed, or may have: the next use reads them."""
         self._read_at = float("-inf")
 
     async def ensure(self) -> None:
@@ -130,7 +124,7 @@ class Catalog:
         ticket = self._asked
         async with self._reading:
             if self._answered >= ticket:
-                # Somebody else has begun to read after this call.
+                # Another call has begun to read after this call.
                 return
             upto, began = self._asked, time.monotonic()
             self._read_at = began
@@ -143,8 +137,6 @@ class Catalog:
 
     async def _read(self) -> None:
         calls = self._store.calls
-        # Routes last: a lane is there before its first route.
-        lanes = await calls.rows(self._sql["lanes"])
         published = await calls.rows(self._sql["published"])
         routes = await calls.rows(self._sql["routes"], self._known)
         if self._latest is not None and (not routes or _route_of(routes[0]) != self._latest):
@@ -153,7 +145,6 @@ class Catalog:
             self._routes.clear()
             self._by_lane.clear()
             self._known, self._latest = 0, None
-        self._lanes = {row["lane"]: LaneState(row["state"]) for row in lanes}
         self._published = {
             (row["namespace"], row["kind"]): published_of(row["defaults"]) for row in published
         }

@@ -18,7 +18,6 @@ from msgspec.structs import replace
 from flowfabric.backends.vectors import NUMBERS, VECTORS
 from flowfabric.contract import limits
 from flowfabric.contract.change import name_of
-from flowfabric.contract.gates import GATE
 from flowfabric.contract.indexing import LISTED_ENDS
 from flowfabric.contract.lease import LeaseEvent
 from flowfabric.contract.states import (
@@ -33,7 +32,6 @@ from flowfabric.contract.states import (
     LEASE_REVOKED,
     LEASED,
     EligibilityState,
-    FailureClass,
     LaneState,
     LeaseEventName,
     LifecyclePhase,
@@ -45,10 +43,6 @@ from flowfabric.contract.states import (
 _TOKEN: Final = re.compile(r"@([A-Z][A-Z0-9_]*)@")
 _SHORT: Final = {
     "phase": "lifecycle_phase",
-    "ownership": "ownership_state",
-    "eligibility": "eligibility_state",
-    "blocking": "blocking_reason",
-    "outcome": "terminal_outcome",
     "attempt_of": "attempt_state",
     "public_state": "public_state",
 }
@@ -56,7 +50,6 @@ _SHORT: Final = {
 _WORDS: Final[dict[str, Iterable[StrEnum]]] = {
     "ATTEMPT_ENDED": ATTEMPT_ENDED,
     "FRESH": FRESH,
-    "FAILURE_CLASSES": FailureClass,
     "LANE_STATES": LaneState,
     "LANE_ACCEPTS_CREATES": LANE_ACCEPTS_CREATES,
     "LANE_ACCEPTS_CLAIMS": LANE_ACCEPTS_CLAIMS,
@@ -82,7 +75,6 @@ def tokens() -> Mapping[str, str]:
         "LEASED": str(NUMBERS[LEASED]),
         "LEASE_EXPIRED": str(NUMBERS[LEASE_EXPIRED]),
         "LEASE_REVOKED": str(NUMBERS[LEASE_REVOKED]),
-        "GATE": f"'{GATE}'",
     }
     for name, members in _WORDS.items():
         found[name] = ", ".join(f"'{word}'" for word in sorted(member.value for member in members))

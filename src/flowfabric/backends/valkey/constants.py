@@ -50,8 +50,6 @@ def lua_tables() -> str:
         ("phase", "lifecycle_phase"),
         ("ownership", "ownership_state"),
         ("eligibility", "eligibility_state"),
-        ("blocking", "blocking_reason"),
-        ("outcome", "terminal_outcome"),
         ("attempt", "attempt_state"),
         ("public", "public_state"),
     ):
@@ -123,7 +121,6 @@ LIMITS: Final = (
     "BEST_EFFORT_FRAMES_MIN",
     "BEST_EFFORT_FRAMES_MAX",
     "BEST_EFFORT_RATE_ALPHA",
-    "BEST_EFFORT_TTL_MIN_MS",
     "WORKER_KEPT_AFTER_LAPSE_MS",
 )
 """Bounds that functions use, by their name in `contract.limits`."""

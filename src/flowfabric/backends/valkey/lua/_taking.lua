@@ -48,12 +48,11 @@ local function take(r, failure, now, worker_id, worker_instance, ttl, claim_id, 
   if reclaiming and not r.reclaim_exempt then
     r.reclaim_count = r.reclaim_count + 1
   end
+  drop_lease(r)
   r.vector = S.LEASED
   r.lease_id, r.lease_epoch, r.claim_id = lease_id, epoch, claim_id
   r.worker_id, r.worker_instance = worker_id, worker_instance
   r.acquired_at_ms, r.renewed_at_ms, r.ttl_ms, r.expires_at_ms = now, nil, ttl, now + ttl
-  r.lost_at_ms, r.lost_reason = nil, nil
-  r.reclaim_at_ms, r.reclaim_ready, r.reclaim_exempt, r.grant_expires_at_ms = nil, nil, nil, nil
   r.started_at_ms = r.started_at_ms or now
   r.last_mutation_at_ms = now
   happened(r, event_of(r, reclaiming and 'reclaimed' or 'acquired', now))

@@ -1,9 +1,4 @@
--- How an execution ends, fails, and loses its lease: the same steps for every operation. They change the record in
--- memory; `store` writes it.
-
-local function pack_failure(class, category, message)
-  return cmsgpack.pack(class, category, message)
-end
+-- The steps by which a claim or a completion ends a run. They change the record in memory; `store` writes it.
 
 local function close_stream(r, now, reason)
   if not r.stream_closed_at_ms then
@@ -11,21 +6,15 @@ local function close_stream(r, now, reason)
   end
 end
 
+-- Drop the lease, and the grant.
 local function drop_lease(r)
   r.lease_id, r.claim_id, r.acquired_at_ms, r.renewed_at_ms, r.ttl_ms, r.expires_at_ms = nil, nil, nil, nil, nil, nil
   r.lost_at_ms, r.lost_reason = nil, nil
-  r.reclaim_at_ms, r.reclaim_ready, r.reclaim_exempt = nil, nil, nil
-end
-
-local function set_failure(r, failure)
-  if failure or r.has_failure then
-    r.set.f = failure or ''
-    r.has_failure = failure and true or nil
-  end
+  r.reclaim_at_ms, r.reclaim_ready, r.reclaim_exempt, r.grant_expires_at_ms = nil, nil, nil, nil
 end
 
 -- End the execution: its attempt, stream, lease, timers and waiting all end with it. `failure` is packed, or nil.
-local function finish(r, outcome, now, failure, attempt_failure)
+local function finish(r, outcome, now, failure)
   if not r.attempt_id then
     local kept = S.attempt[r.vector]
     r.vector = S.ENDED[outcome][kept == 'pending_first_attempt' and kept or 'none']
@@ -35,61 +24,41 @@ local function finish(r, outcome, now, failure, attempt_failure)
       local ending = S.ENDING[outcome]
       close_stream(r, now, ending[2])
       r.attempt_state, r.attempt_ended_at_ms, r.timeout_at_ms = ending[1], now, nil
-      if failure or attempt_failure then
-        r.set.z = failure or attempt_failure
-      end
+      r.set.z = failure
     end
   end
   local retention = r.d.retention_ms or S.RETENTION_DEFAULT_MS
   local frames = r.d.frames_ttl_ms
   drop_lease(r)
-  r.grant_expires_at_ms, r.not_before_ms = nil, nil
+  r.not_before_ms = nil
   if r.has_detail then
     r.set.b, r.has_detail = '', nil
   end
   r.completed_at_ms, r.last_mutation_at_ms = now, now
-  set_failure(r, failure)
+  if failure or r.has_failure then
+    r.set.f, r.has_failure = failure or '', failure and true or nil
+  end
   r.retention_due_at_ms = now + retention
   r.frames_trim_at_ms = frames and frames < retention and now + frames or nil
   r.settle_at_ms = r.is_related and now or nil
 end
 
-local function at_reclaim_cap(r)
-  return not r.reclaim_exempt and r.reclaim_count >= (r.d.max_reclaim_count or S.RECLAIM_COUNT_DEFAULT)
-end
-
-local function finish_at_cap(r, now)
-  finish(r, 'failed', now, pack_failure('infra_crash', 'max_reclaims_exceeded',
-    string.format('the run lost its lease %.0f times, its max_reclaim_count is %.0f',
-      r.reclaim_count + 1, r.reclaim_count)))
-end
-
--- End the execution because its deadline passed.
-local function expire_at_deadline(r, now)
-  local name = S.ownership[r.vector] == 'leased' and 'released' or 'ended'
-  local event = event_of(r, name, now, 'expired:execution_deadline', 'expired', 'system_timeout')
-  finish(r, 'expired', now, pack_failure('timeout', 'execution_deadline', 'the run\'s deadline passed'))
-  happened(r, event)
-end
-
--- End lost work that may not be taken over once more.
-local function cap_reached(r, now)
-  local event = event_of(r, 'ended', now, 'max_reclaims_exceeded', 'failed')
-  finish_at_cap(r, now)
-  happened(r, event)
-end
-
--- End an execution that must not run any more; true when it did.
+-- End a ready run whose deadline has passed, or that may not be taken over once more; true when it did.
 local function end_instead(r, now)
+  local event
   if r.deadline_at_ms and r.deadline_at_ms <= now then
-    expire_at_deadline(r, now)
-    return true
+    event = event_of(r, 'ended', now, 'expired:execution_deadline', 'expired', 'system_timeout')
+    finish(r, 'expired', now, cmsgpack.pack('timeout', 'execution_deadline', 'the run\'s deadline passed'))
+  elseif S.phase[r.vector] == 'active' and not r.reclaim_exempt
+    and r.reclaim_count >= (r.d.max_reclaim_count or S.RECLAIM_COUNT_DEFAULT) then
+    event = event_of(r, 'ended', now, 'max_reclaims_exceeded', 'failed')
+    finish(r, 'failed', now, cmsgpack.pack('infra_crash', 'max_reclaims_exceeded', string.format(
+      'the run lost its lease %.0f times, its max_reclaim_count is %.0f', r.reclaim_count + 1, r.reclaim_count)))
+  else
+    return false
   end
-  if S.phase[r.vector] == 'active' and at_reclaim_cap(r) then
-    cap_reached(r, now)
-    return true
-  end
-  return false
+  happened(r, event)
+  return true
 end
 
 -- The earlier of the absolute deadline and the relative one, which counts from the run's start.

@@ -1,8 +1,4 @@
--- Lanes, routes and the defaults of kinds.
-
--- name: lanes
--- Lanes that do not just give and take work.
-SELECT lane, state FROM ff.lane WHERE state <> 'active';
+-- Routes and the defaults of kinds.
 
 -- name: published
 SELECT namespace, kind, defaults FROM ff.kind_default;

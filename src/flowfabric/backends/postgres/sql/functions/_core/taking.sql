@@ -56,7 +56,7 @@ BEGIN
     IF is_reclaim AND NOT r.reclaim_exempt THEN
         r.reclaim_count := r.reclaim_count + 1;
     END IF;
-    r := ff._drop_grant(ff._drop_lease(r));
+    r := ff._drop_lease(r);
     r.vector := @LEASED@;
     r.lease_id := p_lease_id;
     r.claim_id := p_claim_id;

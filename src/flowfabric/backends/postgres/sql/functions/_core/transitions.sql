@@ -1,5 +1,5 @@
--- How an execution ends, fails, and loses its lease: the same steps for every operation. They change the row in memory
--- (and append to the history); `_store` writes it. Nothing here refuses.
+-- The steps of a claim that leases a run again or ends it instead. They change the row in memory (and append to the
+-- history); `_store` writes it. Nothing here refuses.
 
 -- Append to the history, of which the latest are kept. The entry names the lease and the attempt as `r` has them, so this
 -- comes before the step that gives them up.
@@ -33,6 +33,7 @@ BEGIN
 END
 $$;
 
+-- Drop the lease, and the grant.
 CREATE FUNCTION ff._drop_lease(r ff.execution) RETURNS ff.execution
 LANGUAGE plpgsql IMMUTABLE AS $$
 BEGIN
@@ -47,13 +48,6 @@ BEGIN
     r.reclaim_at_ms := NULL;
     r.reclaim_ready := false;
     r.reclaim_exempt := false;
-    RETURN r;
-END
-$$;
-
-CREATE FUNCTION ff._drop_grant(r ff.execution) RETURNS ff.execution
-LANGUAGE plpgsql IMMUTABLE AS $$
-BEGIN
     r.grant_purpose := NULL;
     r.grant_worker_id := NULL;
     r.grant_worker_instance := NULL;
@@ -63,11 +57,8 @@ BEGIN
 END
 $$;
 
--- End the execution: its attempt, stream, lease, timers and waiting all end with it. `p_failure` is the execution's and
--- its attempt's; `p_attempt_failure` that of the attempt alone.
-CREATE FUNCTION ff._finish(
-    r ff.execution, p_outcome text, p_now bigint, p_failure text[], p_attempt_failure text[]
-) RETURNS ff.execution
+-- End a run as `failed` or `expired`, with its attempt, stream, lease, timers and waiting.
+CREATE FUNCTION ff._finish(r ff.execution, p_outcome text, p_now bigint, p_failure text[]) RETURNS ff.execution
 LANGUAGE plpgsql IMMUTABLE AS $$
 DECLARE
     retention bigint := coalesce(r.retention_ms, @RETENTION_DEFAULT_MS@);
@@ -78,23 +69,14 @@ BEGIN
     ELSE
         r.vector := ff.ended_vector(p_outcome, 'attempt_terminal');
         IF r.attempt_state NOT IN (@ATTEMPT_ENDED@) THEN
-            r := ff._close_stream(r, p_now, CASE p_outcome
-                WHEN 'success' THEN 'attempt_success'
-                WHEN 'failed' THEN 'attempt_failure'
-                WHEN 'expired' THEN 'expired'
-                ELSE 'attempt_cancelled'
-            END);
-            r.attempt_state := CASE
-                WHEN p_outcome = 'success' THEN 'ended_success'
-                WHEN p_outcome IN ('failed', 'expired') THEN 'ended_failure'
-                ELSE 'ended_cancelled'
-            END;
+            r := ff._close_stream(r, p_now, CASE p_outcome WHEN 'expired' THEN 'expired' ELSE 'attempt_failure' END);
+            r.attempt_state := 'ended_failure';
             r.attempt_ended_at_ms := p_now;
             r.timeout_at_ms := NULL;
-            r.attempt_failure := coalesce(p_failure, p_attempt_failure, r.attempt_failure);
+            r.attempt_failure := p_failure;
         END IF;
     END IF;
-    r := ff._drop_grant(ff._drop_lease(r));
+    r := ff._drop_lease(r);
     r.not_before_ms := NULL;
     r.blocking_detail := NULL;
     r.completed_at_ms := p_now;
@@ -107,50 +89,20 @@ BEGIN
 END
 $$;
 
-CREATE FUNCTION ff._at_reclaim_cap(r ff.execution) RETURNS boolean
-LANGUAGE sql IMMUTABLE AS $$
-    SELECT NOT (r).reclaim_exempt
-        AND (r).reclaim_count >= coalesce((r).max_reclaim_count, @RECLAIM_COUNT_DEFAULT@)
-$$;
-
-CREATE FUNCTION ff._finish_at_cap(r ff.execution, p_now bigint) RETURNS ff.execution
-LANGUAGE plpgsql IMMUTABLE AS $$
-BEGIN
-    RETURN ff._finish(r, 'failed', p_now, ARRAY['infra_crash', 'max_reclaims_exceeded',
-        'the run lost its lease ' || (r.reclaim_count + 1) || ' times, its max_reclaim_count is '
-            || r.reclaim_count], NULL);
-END
-$$;
-
--- End the execution because its deadline passed.
-CREATE FUNCTION ff._expire_at_deadline(r ff.execution, p_now bigint) RETURNS ff.execution
-LANGUAGE plpgsql AS $$
-BEGIN
-    r := ff._happened(r, p_now, CASE WHEN r.vector = @LEASED@ THEN 'released' ELSE 'ended' END,
-        'expired:execution_deadline', 'expired', 'system_timeout');
-    RETURN ff._finish(r, 'expired', p_now,
-        ARRAY['timeout', 'execution_deadline', 'the run''s deadline passed'], NULL);
-END
-$$;
-
--- End lost work that may not be taken over once more.
-CREATE FUNCTION ff._cap_reached(r ff.execution, p_now bigint) RETURNS ff.execution
-LANGUAGE plpgsql AS $$
-BEGIN
-    r := ff._happened(r, p_now, 'ended', 'max_reclaims_exceeded', 'failed', NULL);
-    RETURN ff._finish_at_cap(r, p_now);
-END
-$$;
-
--- End an execution that must not run any more; it did when the phase is `terminal` then.
+-- End a ready run whose deadline has passed, or that may not be taken over once more; its phase is `terminal` then.
 CREATE FUNCTION ff._end_instead(r ff.execution, p_now bigint) RETURNS ff.execution
 LANGUAGE plpgsql AS $$
 BEGIN
     IF r.deadline_at_ms <= p_now THEN
-        RETURN ff._expire_at_deadline(r, p_now);
+        r := ff._happened(r, p_now, 'ended', 'expired:execution_deadline', 'expired', 'system_timeout');
+        RETURN ff._finish(r, 'expired', p_now, ARRAY['timeout', 'execution_deadline', 'the run''s deadline passed']);
     END IF;
-    IF r.vector IN (@ACTIVE@) AND ff._at_reclaim_cap(r) THEN
-        RETURN ff._cap_reached(r, p_now);
+    IF r.vector IN (@ACTIVE@) AND NOT r.reclaim_exempt
+        AND r.reclaim_count >= coalesce(r.max_reclaim_count, @RECLAIM_COUNT_DEFAULT@)
+    THEN
+        r := ff._happened(r, p_now, 'ended', 'max_reclaims_exceeded', 'failed', NULL);
+        RETURN ff._finish(r, 'failed', p_now, ARRAY['infra_crash', 'max_reclaims_exceeded',
+            'the run lost its lease ' || (r.reclaim_count + 1) || ' times, its max_reclaim_count is ' || r.reclaim_count]);
     END IF;
     RETURN r;
 END
