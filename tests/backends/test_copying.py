@@ -11,7 +11,7 @@ import pytest
 
 from flowfabric import backends
 from flowfabric.backends.clock import ManualClock
-from flowfabric.backends.copying import copy_store
+from flowfabric.backends.copying import RECENT_MS, Copying, copy_store
 from flowfabric.contract.backend import Backend
 from flowfabric.contract.errors import Misuse, Unavailable
 from flowfabric.contract.execution import ExecutionCreated
@@ -149,3 +149,33 @@ async def test_a_copy_is_brought_up_to_date(
     await World(copy, clock).execution.create(kind="new")
     with pytest.raises(Misuse, match="work of its own"):
         await copy_store(original, copy)
+
+
+async def test_the_last_copy_reads_only_runs_that_may_differ(
+    pair: tuple[Backend, Backend], clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Old finished runs are not loaded again, unless they were rerun or tagged since."""
+    original, copy = pair
+    world = World(original, clock)
+    rerun, tagged, *untouched = [(await world.completed()).execution_id for _ in range(5)]
+    await world.quota.create(quota_id="one", max_running=1)
+    clock.advance(RECENT_MS + 1)
+    recent = (await world.completed()).execution_id
+    await copy_store(original, copy)
+    clock.advance(1)
+    await world.execution.replay(rerun)
+    await world.execution.complete(await world.claim_one())
+    await world.execution.set_tags(tagged, tags={"app.seen": "yes"})
+    await world.quota.create(quota_id="two", max_running=2)
+    loaded: set[ExecutionId] = set()
+    carry = Copying._carry
+
+    async def noting(self: Copying, runs: Any) -> int:
+        loaded.update(runs)
+        return await carry(self, runs)
+
+    monkeypatch.setattr(Copying, "_carry", noting)
+    report = await copy_store(original, copy)
+    assert (report.written, report.changed) == (3, 0)
+    assert loaded >= {rerun, tagged, recent} and loaded.isdisjoint(untouched)
+    assert await everything(World(copy, clock)) == await everything(world)

@@ -1,8 +1,8 @@
 """Copying a store into another one, of whatever kind, run by run, while it is in use.
 
-A copy may be made again and again: only runs that differ are written, so that the last time is short. What must stay
-true: the store that is copied is only read; a run is whole in the copy before its record there says what the original
-says; work that the copy has and the original has not is never overwritten.
+A copy can be repeated: only runs that differ are written, and old finished runs are compared by their stamps alone, so
+the last time is short. What must stay true: the original is only read; a run is whole in the copy before its record
+there equals the original's; work that only the copy has is never overwritten.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from flowfabric.backends.deciding import Asked, Decided
+from flowfabric.backends.pending_changes import HOLDS_MS
 from flowfabric.backends.reading.attempt import Load as LoadAttempts
 from flowfabric.backends.reading.execution import Executions
 from flowfabric.backends.reading.lease import Leases
@@ -24,7 +25,7 @@ from flowfabric.contract.attempt import AttemptRecord
 from flowfabric.contract.backend import Backend, CopyReport
 from flowfabric.contract.documents import DocumentKey, DocumentKind, Wanted
 from flowfabric.contract.errors import ExecutionNotFound, Misuse, TaskNotFound
-from flowfabric.contract.execution import ExecutionDefinition, ExecutionRecord, Loaded
+from flowfabric.contract.execution import ExecutionDefinition, ExecutionList, ExecutionRecord, Loaded
 from flowfabric.contract.ids import (
     DEFAULT_LANE,
     AttemptId,
@@ -39,7 +40,7 @@ from flowfabric.contract.payloads import Payload
 from flowfabric.contract.policies import KindDefaults
 from flowfabric.contract.states import LaneState, LifecyclePhase
 from flowfabric.contract.stream import Frame, StreamRecord, StreamTail
-from flowfabric.contract.worker import TaskRead, WorkerMarkDead, WorkerRegister
+from flowfabric.contract.worker import TaskRead, WorkerMarkDead, WorkerRegister, WorkerStore
 from flowfabric.rules.decision import Decision, Rule
 
 if TYPE_CHECKING:
@@ -48,17 +49,22 @@ if TYPE_CHECKING:
 AT_ONCE: Final = 100
 """Runs that are compared at the same time."""
 WHOLE_AT_ONCE: Final = 20
-"""Those of them that are read with everything beside them."""
+"""Runs that are read with everything beside them."""
 BYTES_AT_ONCE: Final = 8 * 1024 * 1024
 """Of inputs or documents that are written together."""
 PASSES_MAX: Final = 3
 KEYS_AT_ONCE: Final = 500
+RECENT_MS: Final = 2 * HOLDS_MS
+"""Two changes can have one stamp if both were decided in one millisecond. The second is written within this time."""
 UNFINISHED_MS: Final = 0
 """When a run was last changed, as its copy says until it is whole."""
 _OWN: Final = "flowfabric:"
 """How queues begin whose runs keep something for others."""
 _COPIER: Final = "flowfabric-copy"
 _EVERYTHING: Final = tuple((kind, None) for kind in DocumentKind)
+
+Stamp = tuple[int, int, int | None]
+"""Of a finished run: the time of its last change, the length of its history, and the end of its retention."""
 
 
 class KeptKey(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,10 +80,14 @@ class KeptKey(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Receiver(Protocol):
-    """What only a store itself can write, and read for another one."""
+    """The reads and writes of a copy that each store implements itself."""
 
     def kept_keys(self) -> AsyncIterator[Sequence[KeptKey]]:
         """Yield the keys that outlive their runs, and maybe others."""
+        ...
+
+    async def stamps(self, runs: Sequence[ExecutionId]) -> Mapping[str, Stamp]:
+        """Return the stamps of the runs that are finished and settled, by uuid."""
         ...
 
     async def keep_keys(self, found: Sequence[KeptKey]) -> int:
@@ -100,7 +110,7 @@ class Receiver(Protocol):
 
 
 class Loads(NamedTuple):
-    """What reads load of a run."""
+    """The loaders of a run's parts."""
 
     executions: Executions
     attempts: LoadAttempts
@@ -139,7 +149,7 @@ class Side(NamedTuple):
         await self._settle(run, rule, _EVERYTHING)
 
     async def _settle(self, run: ExecutionId, rule: Rule, wants: tuple[Wanted, ...]) -> Any:
-        """Have this decided by nobody else: what follows from it has been copied, or will be."""
+        """Apply a rule without its follow-ups: those have been copied, or will be."""
         return (await self.decided.ledger.settle(Asked(run, None, rule, (), wants))).reply
 
 
@@ -158,15 +168,22 @@ class Copying:
         self._original = original
         self._copy = copy
         self._progress = progress
-        self.tasks: Final[set[tuple[str, str]]] = set()
-        """Namespaces and names of the tasks that were seen."""
+        self._tasks: Final[set[tuple[Namespace, Kind]]] = set()
+        """The tasks whose defaults this call has copied."""
+        self._recent_from_ms = 0
+        """Runs that changed since then are compared whole: an earlier call may have read them between two changes."""
 
     async def run(self) -> CopyReport:
         """Copy what differs, until comparing everything finds nothing more, or the store is in use.
 
         Raises: Misuse when the copy has work of its own.
         """
-        await self._check_fit()
+        newest = (await self._copy.decided.stores["execution"].list(ExecutionList(limit=AT_ONCE))).executions
+        await self._check_fit([each.execution_id for each in newest])
+        async for oldest in self._copy.shelves.runs():
+            await self._check_fit(oldest)
+            break
+        self._recent_from_ms = newest[0].created_at_ms - RECENT_MS if newest else 0
         runs, written = await self._pass()
         changed = written
         for _ in range(PASSES_MAX - 1):
@@ -177,36 +194,56 @@ class Copying:
                 break
         return CopyReport(runs=runs, written=written, changed=changed)
 
-    async def _check_fit(self) -> None:
-        """Refuse a store that holds something else than a former copy."""
-        async for page in self._copy.shelves.runs():
-            for run in page:
-                if await self._original.load(run) is None:
-                    found = await self._copy.load(run)
-                    if found is not None and not _has_ended(found.record):
-                        raise _used(run)
-            return
+    async def _check_fit(self, runs: Sequence[ExecutionId]) -> None:
+        """Refuse a copy if one of these runs is unfinished there and missing in the original."""
+        for run in runs:
+            if await self._original.load(run) is None:
+                found = await self._copy.load(run)
+                if found is not None and not _has_ended(found.record):
+                    raise _used(run)
 
     async def _pass(self) -> tuple[int, int]:
         """Compare every run, and write those that differ; return how many there are of both."""
         total = await self._original.shelves.count()
         runs = written = 0
         async for page in self._original.shelves.oldest_first():
-            for start in range(0, len(page), AT_ONCE):
-                chunk = page[start : start + AT_ONCE]
-                written += await self._carry(chunk)
-                runs += len(chunk)
-                if self._progress is not None:
-                    self._progress(min(runs, total - 1), total)
+            unsure = await self._unsure(page)
+            for start in range(0, len(unsure), AT_ONCE):
+                written += await self._carry(unsure[start : start + AT_ONCE])
+            runs += len(page)
+            if self._progress is not None:
+                self._progress(min(runs, total - 1), total)
         if self._progress is not None:
             self._progress(max(runs, total), max(runs, total))
         return runs, written
+
+    async def _unsure(self, runs: Sequence[ExecutionId]) -> list[ExecutionId]:
+        """Leave out the runs whose stamps show that their copies are current."""
+        stamps, copied = await asyncio.gather(
+            *(side.receiver.stamps(runs) for side in (self._original, self._copy))
+        )
+        current = {
+            uuid
+            for uuid, stamp in stamps.items()
+            # Runs that are kept for good hold the documents of limits and schedules, which change under one stamp.
+            if copied.get(uuid) == stamp
+            and stamp[0] < self._recent_from_ms
+            and stamp[2] != limits.TIMESTAMP_MAX_MS
+        }
+        return [run for run in runs if run[-36:] not in current]
 
     async def _carry(self, chunk: Sequence[ExecutionId]) -> int:
         """Write those of some runs that differ; return how many."""
         originals = await asyncio.gather(*map(self._original.load, chunk))
         there = {each.definition.execution_id: each for each in originals if each is not None}
-        self.tasks.update((each.definition.namespace, each.definition.kind) for each in there.values())
+        # Before their runs: a later call may skip all of these.
+        for task in {
+            (each.definition.namespace, each.definition.kind) for each in there.values()
+        } - self._tasks:
+            await _copy_task(
+                self._original.decided.stores["worker"], self._copy.decided.stores["worker"], *task
+            )
+            self._tasks.add(task)
         copies = dict(zip(there, await asyncio.gather(*map(self._copy.load, there)), strict=True))
         wanted: list[ExecutionId] = []
         for runs in _some(tuple(there)):
@@ -223,7 +260,7 @@ class Copying:
         found = await asyncio.gather(*(self._original.load(run, documents=True) for run in wanted))
         whole = {each.definition.execution_id: each for each in found if each is not None}
         placed = await self._place([each for run, each in whole.items() if copies[run] is None])
-        # Whoever was interrupted before may have left them without index entries.
+        # An interrupted call may have left them without index entries.
         begun = [run for run in whole if not _is_whole(copies[run])]
         if begun:
             await self._copy.shelves.reindex(begun)
@@ -359,14 +396,11 @@ async def copy_store(
     Raises: Misuse when the copy has work of its own.
     """
     sides = [cast("StoreMaintenance", each.maintenance).side for each in (original, copy)]
-    copying = Copying(*sides, progress=progress)
-    copied = await copying.run()
+    copied = await Copying(*sides, progress=progress).run()
     await _copy_lanes(original, copy)
     lost = 0
     async for page in sides[0].receiver.kept_keys():
         lost += await sides[1].receiver.keep_keys(page)
-    for namespace, kind in sorted(copying.tasks):
-        await _copy_task(original, copy, Namespace(namespace), Kind(kind))
     return replace(copied, keys_lost=lost)
 
 
@@ -382,15 +416,14 @@ async def _copy_lanes(original: Backend, copy: Backend) -> None:
             return
 
 
-async def _copy_task(original: Backend, copy: Backend, namespace: Namespace, kind: Kind) -> None:
-    """Publish what workers have published about a task, so that it counts before one of them has started."""
-    asked = TaskRead(namespace=namespace, kind=kind)
+async def _copy_task(original: WorkerStore, copy: WorkerStore, namespace: Namespace, kind: Kind) -> None:
+    """Publish a task's defaults in the copy, so that they apply before a worker has started there."""
     try:
-        known = await original.worker.read_task(asked)
+        known = await original.read_task(TaskRead(namespace=namespace, kind=kind))
     except TaskNotFound:
         return
     defaults = KindDefaults(**msgspec.structs.asdict(known))
-    await copy.worker.register(
+    await copy.register(
         WorkerRegister(
             worker_id=WorkerId(_COPIER),
             worker_instance=WorkerInstance(_COPIER),
@@ -399,7 +432,7 @@ async def _copy_task(original: Backend, copy: Backend, namespace: Namespace, kin
             defaults=(defaults,),
         )
     )
-    await copy.worker.mark_dead(WorkerMarkDead(worker_instance=WorkerInstance(_COPIER), namespace=namespace))
+    await copy.mark_dead(WorkerMarkDead(worker_instance=WorkerInstance(_COPIER), namespace=namespace))
 
 
 def _reading(loaded: Loaded, _: int) -> Decision[Loaded]:

@@ -6,13 +6,14 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Any, Final
 
 from flowfabric.backends import assets
-from flowfabric.backends.copying import KEYS_AT_ONCE, KeptKey, key_until_ms
+from flowfabric.backends.copying import KEYS_AT_ONCE, KeptKey, Stamp, key_until_ms
 from flowfabric.backends.sqlite import rows
 from flowfabric.backends.sqlite.apply import store_new, store_stream
 from flowfabric.backends.sqlite.writer import Transaction, Writer
 from flowfabric.contract.execution import Loaded
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.payloads import Payload
+from flowfabric.contract.states import LifecyclePhase
 from flowfabric.contract.stream import Frame, StreamRecord, parse_attempt_cursor
 
 _CREATE: Final = assets.named("flowfabric.backends.sqlite", "sql/create.sql")
@@ -41,6 +42,18 @@ class SqliteReceiver:
                     transaction.execute(_CREATE["remember_key"], (*key, *stands_for))
 
         await self._writer.write(run, weight=len(runs))
+
+    async def stamps(self, runs: Sequence[ExecutionId]) -> dict[str, Stamp]:
+        """Return the stamps of the runs that are finished and settled, by uuid."""
+        uuids = {rows.pack_uuid(run): run[-36:] for run in runs}
+        wanted = b"".join(uuids), str(list(range(1, 16 * len(uuids), 16)))
+        found = await self._writer.write(lambda transaction: transaction.all(_CREATE["records"], wanted))
+        return {
+            uuids[uuid]: (record.last_mutation_at_ms, record.history_count, record.retention_due_at_ms)
+            for uuid, data in found
+            if (record := rows.decode_record(data)).settle_at_ms is None
+            and record.state.lifecycle_phase is LifecyclePhase.TERMINAL
+        }
 
     async def kept_keys(self) -> AsyncIterator[Sequence[KeptKey]]:
         """Yield every key."""

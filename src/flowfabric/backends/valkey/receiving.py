@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-from flowfabric.backends.copying import KeptKey, key_until_ms
+from flowfabric.backends.copying import KeptKey, Stamp, key_until_ms
 from flowfabric.backends.definitions import encode_definition
 from flowfabric.backends.valkey import keys
 from flowfabric.backends.valkey.calling import UNCONFIRMED, failed
@@ -16,16 +16,17 @@ from flowfabric.backends.valkey.encoding import packed_of
 from flowfabric.backends.valkey.frames import Header, keys_of
 from flowfabric.backends.valkey.fsck import ValkeyShelves
 from flowfabric.backends.valkey.keys import Partition
-from flowfabric.backends.valkey.record import INLINE_BYTES_MAX, Packed, PackedStream, pack, static_of
+from flowfabric.backends.valkey.record import INLINE_BYTES_MAX, Packed, PackedStream, pack, static_of, unpack
 from flowfabric.backends.valkey.scatter import scatter
 from flowfabric.backends.valkey.store import Store
 from flowfabric.backends.valkey.wire import Command, ServerError
+from flowfabric.backends.vectors import VECTORS
 from flowfabric.contract import limits
 from flowfabric.contract.errors import OutcomeUnknown
 from flowfabric.contract.execution import Loaded
 from flowfabric.contract.ids import ExecutionId, execution_uuid
 from flowfabric.contract.payloads import Payload
-from flowfabric.contract.states import FrameMode
+from flowfabric.contract.states import FrameMode, LifecyclePhase
 from flowfabric.contract.stream import Frame, StreamRecord
 
 _NOTHING: Final[dict[str, Any]] = dict.fromkeys(Packed.__struct_fields__)
@@ -68,6 +69,18 @@ class ValkeyReceiver:
             fields += ["v", pack(packed_of(Packed(**known), loaded.record))]
             commands.append(("HSET", partition.execution(uuid), *fields))
             await self._write(partition, commands)
+
+    async def stamps(self, runs: Sequence[ExecutionId]) -> dict[str, Stamp]:
+        """Return the stamps of the runs that are finished and settled, by uuid."""
+        places = [(self._partitions.of(run), execution_uuid(run)) for run in runs]
+        found = await scatter(self._calls, [(at, ("HGET", at.execution(uuid), "v")) for at, uuid in places])
+        return {
+            uuid: (record.last_mutation_at_ms, record.history_count, record.retention_due_at_ms)
+            for (_, uuid), data in zip(places, found, strict=True)
+            if data is not None
+            and (record := unpack(data, Packed)).settle_at_ms is None
+            and VECTORS[record.vector].lifecycle_phase is LifecyclePhase.TERMINAL
+        }
 
     async def kept_keys(self) -> AsyncIterator[Sequence[KeptKey]]:
         """Yield the keys whose runs are gone; the others are known by their runs."""

@@ -14,3 +14,7 @@ ON CONFLICT (namespace, key) DO UPDATE SET
 -- name: keys
 SELECT namespace, key, execution_id, digest, expires_at_ms FROM idempotency
 WHERE (namespace, key) > (?, ?) ORDER BY namespace, key LIMIT ?;
+
+-- name: records
+-- The uuids are one blob, 16 bytes each, and the JSON array has their offsets in it.
+SELECT e.uuid, e.record FROM json_each(?2) AS at CROSS JOIN execution AS e ON e.uuid = substr(?1, at.value, 16);
