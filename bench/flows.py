@@ -171,8 +171,9 @@ async def large(store: str, width: int, layers: int, after: int) -> dict[str, An
 
 # Through the SDK --------------------------------------------------------------------------------------------------
 
-SHAPES: Final = ("plain", "map", "calls", "chain", "join")
-"""Eleven plain tasks; a task with `ctx.map` of ten, or ten `ctx.call`; ten tasks in a chain, or nine and their sum."""
+SHAPES: Final = ("plain", "map", "join", "serial", "chain", "calls")
+"""Side by side: eleven plain tasks, a task with `ctx.map` of ten, a workflow of nine tasks and their sum. One after the
+other: eleven plain tasks, a workflow of ten, a task with ten `ctx.call`."""
 
 
 class _Shapes:
@@ -220,6 +221,7 @@ class _Shapes:
 
         self._submit: dict[str, Callable[[Client], Awaitable[Any]]] = {
             "plain": lambda client: client.submit_many(plain, [{"number": 1}] * (CHAIN + 1)),
+            "serial": lambda client: client.submit(plain, 1),
             "map": lambda client: client.submit(maps),
             "calls": lambda client: client.submit(calls),
             "chain": chained,
@@ -228,9 +230,10 @@ class _Shapes:
 
     async def run(self, client: Client, shape: str, at_once: int) -> None:
         """Submit so many of a shape, and wait until their last tasks have run."""
-        await asyncio.gather(*(self._submit[shape](client) for _ in range(at_once)))
-        for _ in range(at_once * (CHAIN + 1 if shape == "plain" else 1)):
-            await self.ended.get()
+        for _ in range(CHAIN + 1 if shape == "serial" else 1):
+            await asyncio.gather(*(self._submit[shape](client) for _ in range(at_once)))
+            for _ in range(at_once * (CHAIN + 1 if shape == "plain" else 1)):
+                await self.ended.get()
 
 
 async def price(store: str, count: int, at_once: int, shapes: Sequence[str] = SHAPES) -> dict[str, Any]:
