@@ -1,4 +1,4 @@
-"""What decisions come to before they are written: each is made about what the one before it left.
+"""Decisions that are not written yet: each is made about the state that the one before it left.
 
 Rules are pure, so any number of callers can be decided one after the other about executions that were loaded once. A
 store gets one `Change` for each execution that any of them looked at.
@@ -31,9 +31,9 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
     now_ms: int
     """The store's time."""
     loaded: Mapping[ExecutionId, Loaded]
-    """Those that exist."""
+    """The runs that exist."""
     versions: Mapping[ExecutionId, Any]
-    """What tells the store whether an execution is still as it was read."""
+    """Versions, by which the store checks that a run is unchanged."""
     formers: Mapping[AttemptId, AttemptRecord] = {}
     """Superseded attempts that were requested."""
 
@@ -49,7 +49,7 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Change(msgspec.Struct, kw_only=True):
-    """What becomes of one execution; without `after` it only has to be as it was read."""
+    """The change of one run; without `after` it only has to be as it was read."""
 
     before: Loaded
     version: Any
@@ -66,7 +66,7 @@ class Change(msgspec.Struct, kw_only=True):
 
 
 class Committed(msgspec.Struct, frozen=True):
-    """What came of a commit."""
+    """The outcome of a commit."""
 
     is_done: bool
     version: Any = None
@@ -74,7 +74,7 @@ class Committed(msgspec.Struct, frozen=True):
 
 
 class Draft:
-    """Decisions about what was found, not written yet."""
+    """Decisions about loaded runs, not written yet."""
 
     def __init__(self, found: Found, *, is_shared: bool = True) -> None:
         """`is_shared`: the runs may have documents that a caller has not requested."""
@@ -146,23 +146,25 @@ class Draft:
 
 
 def _as_wanted(loaded: Loaded, wants: Sequence[Wanted]) -> Loaded:
-    """Return an execution with the documents that one caller asked for, of those that all did."""
+    """Return a run with only the documents that one caller has requested."""
     if not loaded.documents:
         return loaded
+    wanted = set(wants)
     kept = {
         (kind, key): data
         for (kind, key), data in loaded.documents.items()
-        if (kind, key) in wants or (kind, None) in wants
+        if (kind, key) in wanted or (kind, None) in wanted
     }
     return msgspec.structs.replace(loaded, documents=kept)
 
 
 def left_of(documents: Mapping[DocumentKey, bytes], drop: Sequence[Wanted]) -> dict[DocumentKey, bytes]:
     """Return the documents that are left when some are removed."""
+    dropped = set(drop)
     return {
         (kind, key): data
         for (kind, key), data in documents.items()
-        if (kind, key) not in drop and (kind, None) not in drop
+        if (kind, key) not in dropped and (kind, None) not in dropped
     }
 
 
