@@ -133,3 +133,40 @@ def test_values_that_cannot_be_read(store: str, tmp_path: Path) -> None:
         assert "acme" in done.stdout and "FLOWFABRIC_PAYLOAD_KEYS" in done.stderr
     done = flowfabric("export", "--store", store, variables=sealed)
     assert json.loads(done.stdout.splitlines()[-1])["input"]["customer"] == "hidden" and not done.stderr
+
+
+CALLING = """
+import asyncio, flowfabric
+from flowfabric import App, Context
+from flowfabric.worker import Worker
+
+app = App("agents")
+
+@app.task
+async def summarize(ctx: Context, tokens: int) -> None:
+    await ctx.step("ask", lambda: {{"model": "m", "usage": {{"input_tokens": tokens, "output_tokens": 1}}}})
+
+@app.task
+async def research(ctx: Context) -> None:
+    await ctx.map(summarize, [1, 2])
+
+@app.task
+async def serve(ctx: Context, customer: str) -> None:
+    await ctx.call(summarize, 10)
+    await ctx.call(research)
+
+async def main():
+    async with flowfabric.connect({store!r}) as ff, Worker(ff.stores, app):
+        await (await ff.submit(serve.using(tags={{"app.plan": "pro"}}), customer="acme")).result(timeout=30)
+
+asyncio.run(main())
+"""
+
+
+def test_called_tasks_cost_their_callers_customer(tmp_path: Path) -> None:
+    """A run without the argument or tag has that of its nearest caller."""
+    store = f"sqlite:///{tmp_path}/work.db"
+    run_program(tmp_path, CALLING.format(store=store), {})
+    for by, value in (("customer", "acme"), ("app.plan", "pro")):
+        lines = flowfabric("export", "--by", by, "--json", "--store", store).stdout.splitlines()
+        assert [(each["of"], each["input_tokens"]) for each in map(json.loads, lines)] == [(value, 13)]

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 AT_ONCE: Final = 32
 """Runs that are read at the same time."""
+CALLERS_MAX: Final = 100_000
+"""Callers whose tag or argument is remembered."""
 COLUMNS: Final = {
     "id": str,
     "task": str,
@@ -43,11 +45,11 @@ COLUMNS: Final = {
     "tool_calls": int,
     "cost_usd": float,
 }
-"""What is written of each run; `calls` and what follows are those of language models in its steps."""
+"""The columns of a run. From `calls` on they count the language models in its steps."""
 AMOUNTS: Final = ("calls", "input_tokens", "output_tokens", "tool_calls", "cost_usd")
 SUMS: Final = {"month": str, "of": str, "runs": int, **{name: COLUMNS[name] for name in AMOUNTS}}
 FIELDS: Final = ("task", "queue", "namespace", "creator")
-"""What runs may be added up by, beside tags and arguments."""
+"""The columns that group runs, beside tags and arguments."""
 
 
 def add(app: typer.Typer, panel: str) -> None:
@@ -114,13 +116,13 @@ async def export(
     rows = _rows(stores, query, from_ms or 0, until_ms, unread)
     if by is None:
         with opened(destination, COLUMNS) as file:
-            async for row in rows:
+            async for _, row in rows:
                 file.write(row)
         _note_unread(unread)
         if destination is not None:
             output.note(f"{file.written} runs are in {destination}")
         return
-    sums = await _sum(rows, by)
+    sums = await _sum(stores, rows, by)
     if "." not in by and by not in FIELDS:
         _note_unread(unread)
     if destination is None and not session.as_json:
@@ -137,7 +139,7 @@ async def export(
 
 async def _rows(
     stores: Stores, query: ExecutionList, from_ms: int, until_ms: int | None, unread: list[str]
-) -> AsyncIterator[dict[str, Any]]:
+) -> AsyncIterator[tuple[ExecutionInfo, dict[str, Any]]]:
     """Yield runs that ended within a time, in the order of creation; add those with unread values to `unread`."""
     import msgspec
 
@@ -151,19 +153,18 @@ async def _rows(
             and (until_ms is None or info.completed_at_ms < until_ms)
         ]
         for start in range(0, len(ended), AT_ONCE):
-            found = await asyncio.gather(
-                *(_row(stores, info, unread) for info in ended[start : start + AT_ONCE])
-            )
-            for row in found:
+            some = ended[start : start + AT_ONCE]
+            found = await asyncio.gather(*(_row(stores, info, unread) for info in some))
+            for info, row in zip(some, found, strict=True):
                 if row is not None:
-                    yield row
+                    yield info, row
         if page.next_cursor is None:
             return
         query = msgspec.structs.replace(query, cursor=page.next_cursor)
 
 
 async def _row(stores: Stores, info: ExecutionInfo, unread: list[str]) -> dict[str, Any] | None:
-    """Return what is written of a run; None when it has been deleted, or runs again."""
+    """Return a run's row; None when it has been deleted, or runs again."""
     from flowfabric.contract.errors import Corrupt, ExecutionNotFound, ExecutionNotTerminal
     from flowfabric.contract.execution import ResultCompleted
     from flowfabric.contract.step import StepList
@@ -225,16 +226,53 @@ def _note_unread(runs: list[str]) -> None:
         )
 
 
-async def _sum(rows: AsyncIterator[dict[str, Any]], by: str) -> list[dict[str, Any]]:
+async def _sum(
+    stores: Stores, rows: AsyncIterator[tuple[ExecutionInfo, dict[str, Any]]], by: str
+) -> list[dict[str, Any]]:
     """Add up runs by the month in which they ended, and a value of theirs."""
     sums: dict[tuple[str, str], dict[str, Any]] = {}
-    async for row in rows:
-        key = f"{row['ended_at']:%Y-%m}", _group(row, by)
+    callers: dict[ExecutionId, str] = {}
+    async for info, row in rows:
+        value = _group(row, by)
+        if not value and by not in FIELDS:
+            value = await _inherited(stores, info.flow_id, by, callers)
+        key = f"{row['ended_at']:%Y-%m}", value
         total = sums.setdefault(key, dict.fromkeys(("runs", *AMOUNTS), 0))
         total["runs"] += 1
         for name in AMOUNTS:
             total[name] = _total((total[name], row[name]))
     return [{"month": month, "of": value, **total} for (month, value), total in sorted(sums.items())]
+
+
+async def _inherited(
+    stores: Stores, caller: ExecutionId | None, by: str, known: dict[ExecutionId, str]
+) -> str:
+    """Return the tag or argument of the nearest caller or workflow that has it; empty when none has."""
+    from flowfabric.contract.errors import Corrupt, ExecutionNotFound
+    from flowfabric.contract.execution import ExecutionReadContext, ExecutionReadInfo
+    from flowfabric.payloads.settings import without_codec
+
+    if len(known) > CALLERS_MAX:
+        known.clear()
+    passed: list[ExecutionId] = []
+    value = ""
+    while caller is not None and not value:
+        if caller in known:
+            value = known[caller]
+            break
+        passed.append(caller)
+        read = ExecutionReadContext(execution_id=caller)
+        try:
+            try:
+                context = await stores.execution.read_context(read)
+            except Corrupt:  # a key or a large value is missing; its tags and readable arguments still count
+                context = await without_codec(stores).execution.read_context(read)
+            caller = (await stores.execution.read_info(ExecutionReadInfo(execution_id=caller))).flow_id
+        except ExecutionNotFound:
+            break
+        value = _group({"tags": context.tags, "input": _value(context.input)}, by)
+    known.update(dict.fromkeys(passed, value))
+    return value
 
 
 def _group(row: dict[str, Any], by: str) -> str:
