@@ -9,6 +9,7 @@ import pytest
 
 from flowfabric.backends.composed.limits import admission, book, implied
 from flowfabric.backends.deciding import Asked
+from flowfabric.backends.shared_ledger import SharedLedger
 from flowfabric.contract.ids import mint_uuid
 from flowfabric.contract.limit import KindQuota, is_book
 from tests.conformance.quota.killing import Process
@@ -50,6 +51,25 @@ async def test_a_release_shares_the_next_commit(world: World, monkeypatch: pytes
     await process.decided.admissions.close()
     assert (await world.quota.describe(quota_id="kind:k")).running == 0
     assert (await world.budget.describe(budget_id="b")).reserved == {"tokens": 0}
+
+
+async def test_a_drain_decides_from_memory(local: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A process that alone writes a book on a shared store does not load it for each admission and release."""
+    monkeypatch.setattr(implied, "FRESH_FOR_S", NEVER_S)
+    await local.budget.create(budget_id="b", hard={"tokens": 60})
+    loads: list[bool] = []
+    load = SharedLedger._try
+
+    async def counted(ledger: SharedLedger, records: Any, callers: Any) -> Any:
+        loads.append(is_book(callers[0].asked.execution_id))
+        return await load(ledger, records, callers)
+
+    monkeypatch.setattr(SharedLedger, "_try", counted)
+    for number in range(12):
+        if number == 6:
+            loads.clear()
+        await local.execution.complete(await local.leased(policy=LIMITED))
+    assert not any(loads)
 
 
 async def test_a_repeated_claim_counts_once(world: World) -> None:

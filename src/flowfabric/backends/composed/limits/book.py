@@ -21,7 +21,7 @@ from flowfabric.backends.deciding import Asked, Decided
 from flowfabric.contract import limits
 from flowfabric.contract.documents import DocumentKind, Wanted
 from flowfabric.contract.errors import ExecutionNotFound, FlowFabricError, OutcomeUnknown, Refused, own_copy
-from flowfabric.contract.execution import ExecutionRecord, Loaded
+from flowfabric.contract.execution import Loaded
 from flowfabric.contract.ids import ExecutionId, Namespace
 from flowfabric.contract.limit import BOOK_KIND, BOOK_LANE, Holder, book_id
 from flowfabric.contract.states import EligibilityState, OwnershipState
@@ -55,7 +55,8 @@ REMEMBERED_MAX: Final = 512
 """Documents that are remembered between decisions; copying more costs as much as loading."""
 COUNTED_AFTER_S: Final = 60.0
 """How often a book with more is measured again."""
-_KEEPS: Final[tuple[Wanted, ...]] = tuple((kind, None) for kind in DocumentKind)
+MISSES_MAX: Final = 3
+"""Decisions in a row without an offer of the ledger's state, after which only single holders are loaded."""
 _PENDING: Final = object()
 
 Rule = Callable[[Book], Any]
@@ -107,45 +108,43 @@ class _Reply(msgspec.Struct, frozen=True):
     uncalled: Sequence[str]
 
 
-class _Memory:
-    """Which documents to load, so that the ledger can decide from the state that the last commit left.
+class _Loading:
+    """Chooses documents so that the ledger can decide from the state that the last commit left, without a load.
 
-    New holders are only known to be absent if all holders were loaded. That pays off while no other process writes.
+    That state must have all holders, to show that a new one is absent. Loading them pays off only while the ledger
+    offers its state, which it does on shared stores until another process writes.
     """
 
     def __init__(self) -> None:
-        self._written: ExecutionRecord | None = None
-        self._wants: set[Wanted] = set()
+        self._misses = MISSES_MAX
+        self._others: set[Wanted] = set()
+        """The documents of the latest decisions, without holders."""
         self._pages: list[Wanted] = []
-        """The ledger pages that were written last; releases append to them."""
-        self._is_only_writer = False
-        self._is_offered = False
+        """The pages of usage that were written last; releases append to them."""
         self._large_until = 0.0
 
-    def widen(self, wants: set[Wanted], *, has_releases: bool) -> set[Wanted]:
-        """Return the documents to load for a decision that needs these."""
-        self._is_offered = False
-        if self._is_only_writer and time.monotonic() >= self._large_until:
-            others = {want for want in wants if want[0] is not HOLDER}
-            wants = others | {ALL_HOLDERS} if len(others) < len(wants) else wants
-        return wants.union(self._pages) if has_releases else wants
+    def choose(self, wants: set[Wanted], *, has_releases: bool) -> tuple[set[Wanted], bool]:
+        """Return the documents to load for a decision that needs these, and whether to remember them."""
+        if has_releases:
+            wants.update(self._pages)
+        others = {want for want in wants if want[0] is not HOLDER}
+        if len(others) == len(wants) or time.monotonic() < self._large_until:
+            return wants, False
+        self._misses += 1
+        if self._misses > MISSES_MAX:
+            return wants, False
+        self._others = others | self._others if len(self._others) < AT_ONCE else others
+        return {*self._others, ALL_HOLDERS}, True
 
-    def covers(self, wants: set[Wanted], loaded: Loaded) -> bool:
-        """Say whether the remembered state has all of these documents that exist."""
-        self._is_offered = True
-        return (
-            loaded.record is self._written
-            and len(loaded.documents) <= REMEMBERED_MAX
-            and all(want in loaded.documents or want in self._wants for want in wants)
-        )
-
-    def note(self, wants: set[Wanted], loaded: Loaded, decision: Decision[Any]) -> None:
-        """Note a decision that was committed."""
-        if self._written is not None:
-            self._is_only_writer = self._is_offered
-        if len(loaded.documents) > REMEMBERED_MAX and ALL_HOLDERS in wants:
+    def follows(self, loaded: Loaded, *, is_remembered: bool) -> bool:
+        """Note that the ledger offers its state, and say whether to use it."""
+        self._misses = 0
+        if len(loaded.documents) > REMEMBERED_MAX:
             self._large_until = time.monotonic() + COUNTED_AFTER_S
-        self._written, self._wants = decision.record, wants
+        return is_remembered
+
+    def note(self, decision: Decision[Any]) -> None:
+        """Note the pages that a decision writes."""
         self._pages = [key for key in decision.put if key[0] is DocumentKind.LEDGER] or self._pages
 
 
@@ -159,7 +158,7 @@ class SharedBook:
         self._decided: Final = decided
         self._name: Final = name
         self._observe: Final = observe
-        self._memory: Final = _Memory()
+        self._loading: Final = _Loading()
         self._queue: Final[deque[Request | Release]] = deque()
         self._due = 0
         """How many entries at the head of the queue may not wait."""
@@ -242,8 +241,7 @@ class SharedBook:
     async def _commit(self, batch: list[Request | Release]) -> _Reply:
         uncalled, self._uncalled = self._uncalled, ()
         wants = _wants_of(batch) | wants_of_standings(uncalled)
-        wants = self._memory.widen(wants, has_releases=Release in map(type, batch))
-        latest: list[tuple[Loaded, Decision[Any]]] = []
+        wants, is_remembered = self._loading.choose(wants, has_releases=Release in map(type, batch))
 
         def decide(loaded: Loaded, now_ms: int) -> Decision[Any]:
             book = Book(loaded, now_ms, wants)
@@ -252,24 +250,23 @@ class SharedBook:
             except NotLoaded as missing:
                 wants.update(missing.wants)
                 return Decision(more_wants=missing.wants)
-            latest[:] = [(loaded, decision)]
+            self._loading.note(decision)
             return decision
 
         def asked() -> Asked:
-            follows = partial(self._memory.covers, wants)
-            return Asked(execution_id, None, decide, wants=tuple(wants), keeps=_KEEPS, follows=follows)
+            keeps = tuple(wants) if is_remembered else ()
+            follows = partial(self._loading.follows, is_remembered=is_remembered)
+            return Asked(execution_id, None, decide, wants=tuple(wants), keeps=keeps, follows=follows)
 
         assert self._decided.home is not None, "it belongs to a backend"
         execution_id = book_id(self._name, self._decided.home.partitions)
         try:
-            reply: _Reply = await self._decided.answer(asked())
+            return await self._decided.answer(asked())
         except ExecutionNotFound:
             if not any(request.creates for request in _requests(batch)):
                 raise
             await create_hidden(self._decided, execution_id, BOOKS, BOOK_LANE, BOOK_KIND)
-            reply = await self._decided.answer(asked())
-        self._memory.note(wants, *latest[0])
-        return reply
+            return await self._decided.answer(asked())
 
     # Holders whose release never came -----------------------------------------------------------------------------
 
