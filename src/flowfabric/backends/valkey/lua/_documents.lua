@@ -13,15 +13,6 @@ local function with_kind(kinds, kind)
   return string.find(' ' .. kinds .. ' ', ' ' .. kind .. ' ', 1, true) and kinds or kinds .. ' ' .. kind
 end
 
--- What a commit may do with a document.
-local DOCUMENT_CHANGES = {
-  put = function(document)
-    redis.call('HSET', document.key, document.name, document.data)
-  end,
-  drop = function(document)
-    redis.call('HDEL', document.key, document.name)
-  end,
-  clear = function(document)
-    redis.call('UNLINK', document.key)
-  end,
-}
+-- The commands of a commit's changes of documents, and how many arguments one takes: `unpack` has a limit.
+local DOCUMENT_COMMANDS = { put = 'HSET', drop = 'HDEL', clear = 'UNLINK' }
+local DOCUMENT_ARGUMENTS_MAX = 1000

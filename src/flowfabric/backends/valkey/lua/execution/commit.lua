@@ -40,15 +40,25 @@ for number, key in ipairs(executions) do
     return ok(0, '')
   end
   local each = { uuid = string.sub(key, -36), v = fields[1], d = fields[2], at = at, size = size, documents = {} }
+  -- Neighbours of one kind and change share a command.
+  local group = {}
   for first = documents_at + 1, documents_at + 4 * count, 4 do
-    local kind, what, name, data = unpack(changes, first, first + 3)
-    local document = { key = documents_key(tag, each.uuid, kind), what = what, name = name, data = data }
-    if not declared[document.key] or string.find(kind, '[^a-z_]') or not DOCUMENT_CHANGES[what]
-      or changes[at + 2] == '' then
-      return malformed('documents')
+    local kind, what = changes[first], changes[first + 1]
+    if kind ~= group.kind or what ~= group.what or #group >= DOCUMENT_ARGUMENTS_MAX then
+      group = { key = documents_key(tag, each.uuid, kind), kind = kind, what = what }
+      if not declared[group.key] or string.find(kind, '[^a-z_]') or not DOCUMENT_COMMANDS[what]
+        or changes[at + 2] == '' then
+        return malformed('documents')
+      end
+      each.kinds = with_kind(each.kinds or fields[5], kind)
+      each.documents[#each.documents + 1] = group
     end
-    each.kinds = with_kind(each.kinds or fields[5], kind)
-    each.documents[#each.documents + 1] = document
+    if what ~= 'clear' then
+      group[#group + 1] = changes[first + 2]
+    end
+    if what == 'put' then
+      group[#group + 1] = changes[first + 3]
+    end
   end
   found[number] = each
   at = documents_at + 4 * count + 1
@@ -92,8 +102,8 @@ for number, each in ipairs(found) do
   if each.r then
     K.execution, K.eligible, effect_head = executions[number], eligibles[number], false
     store(K, each.r)
-    for _, document in ipairs(each.documents) do
-      DOCUMENT_CHANGES[document.what](document)
+    for _, group in ipairs(each.documents) do
+      redis.call(DOCUMENT_COMMANDS[group.what], group.key, unpack(group))
     end
     if effect_head then
       hint_head(tag, each.r.d.rid, effect_head, now)
