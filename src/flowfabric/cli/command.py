@@ -15,7 +15,7 @@ import os
 import sys
 import traceback
 import typing
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -130,13 +130,13 @@ class Session:
             output.line(text)
 
     def show_table(
-        self, document: Any, columns: Sequence[str], rows: Sequence[Sequence[str]], *, empty: str
+        self, document: Any, columns: Sequence[str], rows: Iterable[Sequence[str]], *, empty: str
     ) -> None:
         """Write a result: the document with --json, otherwise a table."""
         if self.as_json:
             output.document(document)
         else:
-            output.table(columns, rows, empty=empty)
+            output.table(columns, list(rows), empty=empty)
 
     async def close(self) -> None:
         """Close the connection if there is one."""

@@ -68,7 +68,7 @@ async def list_schedules(session: Session, namespace: NamespaceName = "default")
     session.show_table(
         {"schedules": found, "next_cursor": None},
         ("NAME", "TASK", "SCHEDULE", "ZONE", "NEXT", "LAST RUN", "NOTE"),
-        [
+        (
             (
                 info.name,
                 info.kind,
@@ -79,7 +79,7 @@ async def list_schedules(session: Session, namespace: NamespaceName = "default")
                 _note(info, now_ms),
             )
             for info in found
-        ],
+        ),
         empty='no schedules: @app.task(schedule="0 6 * * *") or `flowfabric schedule set` makes one',
     )
 

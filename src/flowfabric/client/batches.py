@@ -7,12 +7,7 @@ from typing import Any, Final, TypeVar
 
 from flowfabric.client.progress import Report
 from flowfabric.contract import limits
-from flowfabric.contract.errors import (
-    FlowFabricError,
-    OutcomeUnknown,
-    PayloadTooLarge,
-    from_code,
-)
+from flowfabric.contract.errors import FlowFabricError, OutcomeUnknown, PayloadTooLarge, from_code
 from flowfabric.contract.execution import (
     ExecutionCreate,
     ExecutionCreated,
