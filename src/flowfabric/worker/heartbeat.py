@@ -22,15 +22,23 @@ from weakref import WeakKeyDictionary, WeakSet
 from flowfabric.client.durations import Duration, milliseconds
 from flowfabric.contract import limits
 from flowfabric.contract.backend import Backend, Stores
-from flowfabric.contract.errors import LeaseExpired, Misuse, Refused, StaleLease, WorkerNotRegistered
+from flowfabric.contract.errors import (
+    FlowFabricError,
+    LeaseExpired,
+    MethodNotAllowed,
+    Misuse,
+    Refused,
+    RouteNotFound,
+    StaleLease,
+    WorkerNotRegistered,
+)
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.lease import LeaseRenew
-from flowfabric.contract.worker import WorkerHeartbeat, WorkerRegister
+from flowfabric.contract.worker import WorkerHeartbeat, WorkerListen, WorkerRegister
 from flowfabric.deadlines import within
 from flowfabric.telemetry import log, metrics
 from flowfabric.virtual_time import clock_of, is_virtual
 from flowfabric.worker.leases import NOT_KEPT, RENEWAL_PART, UNHEALTHY_AFTER, HeldLease, is_lost, loss_reason
-from flowfabric.worker.lost_leases import hear_lost
 from flowfabric.worker.settling import pause_s
 
 _LOG: Final = log.get_logger("flowfabric.worker")
@@ -47,6 +55,9 @@ CLOSE_DEADLINE_S: Final = 5.0
 BLOCKED_WARNING_S: Final = 1.0
 TAKEN_FOR_DEAD: Final = frozenset({LeaseExpired.code, StaleLease.code})
 """Reasons of a loss after which others may count this worker as dead, until it is heard of."""
+LISTEN_MS: Final = 20_000
+EARLIER_SERVER_PAUSE_S: Final = 60.0
+"""Pause before a server without `worker.listen` is tried again."""
 
 
 TESTED: Final[WeakKeyDictionary[Stores, WeakSet[LeaseKeeper]]] = WeakKeyDictionary()
@@ -124,7 +135,7 @@ class LeaseKeeper:
         else:
             self._thread.start()
         if self._registration is not None:
-            hearing = hear_lost(self._shared, self._registration, self._check)
+            hearing = _listen_for_losses(self._shared, self._registration, self._check)
             self._listening = self._watched.create_task(hearing, name="flowfabric-lost-leases")
         if self._shared in TESTED:
             TESTED[self._shared].add(self)
@@ -399,3 +410,25 @@ async def _wait_for(event: asyncio.Event, timeout_s: float) -> None:
             await event.wait()
     except TimeoutError:
         return
+
+
+async def _listen_for_losses(
+    stores: Stores, worker: WorkerRegister, on_lost: Callable[[Collection[ExecutionId]], None]
+) -> None:
+    """Call `on_lost` with the runs that a worker has lost, at once instead of at their next renewal."""
+    command = WorkerListen(
+        worker_instance=worker.worker_instance, namespace=worker.namespace, wait_ms=LISTEN_MS
+    )
+    failures = 0
+    while True:
+        try:
+            lost = (await stores.worker.listen(command)).lost
+        except (RouteNotFound, MethodNotAllowed):
+            await asyncio.sleep(EARLIER_SERVER_PAUSE_S)
+        except FlowFabricError:  # renewals go on, and log the error
+            await asyncio.sleep(pause_s(failures))
+            failures += 1
+        else:
+            failures = 0
+            if lost:
+                on_lost(lost)
