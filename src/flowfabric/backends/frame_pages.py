@@ -7,14 +7,15 @@ must stay true: a page never skips a frame, a cursor is the last place seen, and
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final, Protocol
+from typing import Final
 
 import msgspec
 
 from flowfabric.contract import limits
+from flowfabric.contract.attempt import AttemptRecord
 from flowfabric.contract.execution import ExecutionRecord
 from flowfabric.contract.payloads import Payload
-from flowfabric.contract.states import AttemptType, FrameMode, LifecyclePhase, StreamClosedReason
+from flowfabric.contract.states import FrameMode, LifecyclePhase, StreamClosedReason
 from flowfabric.contract.stream import (
     ATTEMPT_STARTED,
     Frame,
@@ -46,45 +47,6 @@ class Range(msgspec.Struct, frozen=True, kw_only=True):
     until: Position
     limit: int
     lossless: bool
-
-
-class StreamedAttempt(Protocol):
-    """What a page needs to know of an attempt; an `AttemptRecord` is one."""
-
-    @property
-    def attempt_id(self) -> str:
-        """Its id."""
-        ...
-
-    @property
-    def attempt_index(self) -> int:
-        """Its number."""
-        ...
-
-    @property
-    def attempt_type(self) -> AttemptType:
-        """Why it was begun."""
-        ...
-
-    @property
-    def worker_instance(self) -> str:
-        """Whose it is."""
-        ...
-
-    @property
-    def started_at_ms(self) -> int:
-        """When it began."""
-        ...
-
-    @property
-    def stream_closed_at_ms(self) -> int | None:
-        """When its stream was closed."""
-        ...
-
-    @property
-    def stream_closed_reason(self) -> StreamClosedReason | None:
-        """Why its stream was closed."""
-        ...
 
 
 class Slice(msgspec.Struct, frozen=True, kw_only=True):
@@ -197,14 +159,14 @@ class Pages:
             # Nothing is left up to there: the next page starts after it, and is not told again.
             self.last = max(self.last, trimmed)
 
-    def mark(self, attempt: StreamedAttempt) -> None:
+    def mark(self, attempt: AttemptRecord) -> None:
         """Show the start of an attempt, if the range holds it."""
         place = (attempt.attempt_index, MARKER_MS, MARKER_SEQ)
         if place > self.last and place <= self.span.until:
             self.frames.append(_marker(attempt))
             self.last = place
 
-    def of_attempt(self, ended_at_ms: int | None, attempt: StreamedAttempt | None) -> FramePage:
+    def of_attempt(self, ended_at_ms: int | None, attempt: AttemptRecord | None) -> FramePage:
         """Finish a page of one attempt's stream; `ended_at_ms`: when the run ended, if it has."""
         closed_at_ms = attempt.stream_closed_at_ms if attempt is not None else ended_at_ms
         _, ms, seq = self.last
@@ -247,7 +209,7 @@ def frame_of(
     summary_version: int | None,
     data: bytes,
 ) -> Frame:
-    """Build a frame from its row in SQLite or Postgres."""
+    """Build a frame from its stored values."""
     return Frame(
         frame_id=f"{ms}-{seq}",
         attempt_index=attempt_index,
@@ -269,7 +231,7 @@ class _Started(msgspec.Struct):
     worker_instance: str
 
 
-def _marker(attempt: StreamedAttempt) -> Frame:
+def _marker(attempt: AttemptRecord) -> Frame:
     started = _Started(
         attempt.attempt_id, attempt.attempt_index, attempt.attempt_type.value, attempt.worker_instance
     )

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from flowfabric.backends.frame_pages import Pages, Place, Range, Slice, ended_at_ms, latest_reason
+from flowfabric.backends.frame_pages import Pages, Place, Range, Slice, ended_at_ms, frame_of, latest_reason
 from flowfabric.backends.valkey.calling import Calls
 from flowfabric.backends.valkey.keys import Partition
 from flowfabric.backends.valkey.record import (
@@ -30,7 +30,6 @@ from flowfabric.contract.attempt import AttemptRecord
 from flowfabric.contract.errors import Corrupt, ExecutionNotFound
 from flowfabric.contract.execution import ExecutionRecord
 from flowfabric.contract.ids import ExecutionId, execution_uuid
-from flowfabric.contract.payloads import Payload
 from flowfabric.contract.states import FrameMode
 from flowfabric.contract.stream import Frame, FrameInput, FramePage, StreamRecord
 
@@ -41,7 +40,7 @@ ATTEMPTS_AT_ONCE: Final = 64
 
 
 class Header(msgspec.Struct, array_like=True):
-    """What is stored of a frame beside its payload and its id."""
+    """The stored values of a frame beside its payload and its id, in the order of `frame_of`."""
 
     sequence: int
     frame_type: str
@@ -51,7 +50,7 @@ class Header(msgspec.Struct, array_like=True):
     summary_version: int | None
 
 
-def header_of(frame: FrameInput, summary_version: int | None) -> bytes:
+def header_of(frame: Frame | FrameInput, summary_version: int | None) -> bytes:
     """Encode what is stored of a frame beside its payload."""
     return pack(
         Header(
@@ -115,7 +114,7 @@ async def read_run(calls: Calls, partition: Partition, execution_id: ExecutionId
 
 
 class _Head(msgspec.Struct, frozen=True):
-    """What is seen first."""
+    """The result of the first look."""
 
     record: ExecutionRecord
     attempt: AttemptRecord | None
@@ -295,17 +294,5 @@ def _after(place: Place) -> str:
 def _frame(attempt_index: int, mode: FrameMode, entry: Any) -> tuple[Place, Frame]:
     frame_id, (_, header, _, data) = entry
     ms, seq = (int(part) for part in frame_id.split(b"-"))
-    found = unpack(header, Header)
-    frame = Frame(
-        frame_id=f"{ms}-{seq}",
-        attempt_index=attempt_index,
-        sequence=found.sequence,
-        frame_type=found.frame_type,
-        mode=mode,
-        at_ms=ms,
-        payload=Payload(data, found.content_type),
-        correlation_id=found.correlation_id,
-        ttl_ms=found.ttl_ms,
-        summary_version=found.summary_version,
-    )
-    return (ms, seq), frame
+    stored: Any = msgspec.structs.astuple(unpack(header, Header))
+    return (ms, seq), frame_of(attempt_index, ms, seq, mode, *stored, data=data)
