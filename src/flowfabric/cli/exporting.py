@@ -231,7 +231,7 @@ async def _sum(
 ) -> list[dict[str, Any]]:
     """Add up runs by the month in which they ended, and a value of theirs."""
     sums: dict[tuple[str, str], dict[str, Any]] = {}
-    callers: dict[ExecutionId, str] = {}
+    callers: dict[str, str] = {}
     async for info, row in rows:
         value = _group(row, by)
         if not value and by not in FIELDS:
@@ -244,30 +244,31 @@ async def _sum(
     return [{"month": month, "of": value, **total} for (month, value), total in sorted(sums.items())]
 
 
-async def _inherited(
-    stores: Stores, caller: ExecutionId | None, by: str, known: dict[ExecutionId, str]
-) -> str:
+async def _inherited(stores: Stores, caller: str | None, by: str, known: dict[str, str]) -> str:
     """Return the tag or argument of the nearest caller or workflow that has it; empty when none has."""
     from flowfabric.contract.errors import Corrupt, ExecutionNotFound
     from flowfabric.contract.execution import ExecutionReadContext, ExecutionReadInfo
+    from flowfabric.contract.ids import ExecutionId
     from flowfabric.payloads.settings import without_codec
 
     if len(known) > CALLERS_MAX:
         known.clear()
-    passed: list[ExecutionId] = []
+    passed: list[str] = []
     value = ""
     while caller is not None and not value:
         if caller in known:
             value = known[caller]
             break
         passed.append(caller)
-        read = ExecutionReadContext(execution_id=caller)
+        read = ExecutionReadContext(execution_id=ExecutionId(caller))
         try:
             try:
                 context = await stores.execution.read_context(read)
             except Corrupt:  # a key or a large value is missing; its tags and readable arguments still count
                 context = await without_codec(stores).execution.read_context(read)
-            caller = (await stores.execution.read_info(ExecutionReadInfo(execution_id=caller))).flow_id
+            caller = (
+                await stores.execution.read_info(ExecutionReadInfo(execution_id=read.execution_id))
+            ).flow_id
         except ExecutionNotFound:
             break
         value = _group({"tags": context.tags, "input": _value(context.input)}, by)

@@ -216,3 +216,24 @@ async def test_a_queue_without_room_for_a_track(local: World, monkeypatch: pytes
     assert await claimed(local, "2") == []
     await local.advance(limits.VERSION_AGAIN_MS)
     assert await claimed(local, "1") == [run]
+
+
+async def test_a_caller_that_goes_away_during_the_check(
+    local: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its own runs are released, the other version's are turned back, and both keep their versions."""
+    await start(local, "1", "2")
+    old, new = await begun(local, "1"), await begun(local, "2")
+    read = versions.read_events
+
+    async def leaving(*arguments: Any) -> Any:
+        claiming.cancel()
+        monkeypatch.setattr(versions, "read_events", read)
+        return await read(*arguments)
+
+    monkeypatch.setattr(versions, "HAND_BACK_WITHIN_S", PATIENCE_S)
+    monkeypatch.setattr(versions, "read_events", leaving)
+    claiming = asyncio.create_task(claim(local, "2"))
+    with pytest.raises(asyncio.CancelledError):
+        await claiming
+    assert [await claimed(local, version) for version in "12"] == [[old], [new]]
