@@ -1,4 +1,4 @@
-"""What the dashboard costs: how long its pages take when a store is full, and what they take from a drain."""
+"""The dashboard's cost: the time of its pages on a full store, and its effect on a drain."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ import contextlib
 import json
 import sys
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from http.client import HTTPConnection
 from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
 from bench.drain import KIND, Work, claim_command, fill, payload, run_slots
-from bench.measure import percentile
+from bench.measure import percentile, process_cpu_s
 from bench.processes import serving
 from bench.stores import place
 from flowfabric.backends import connect
@@ -27,6 +27,7 @@ from flowfabric.contract.execution import (
 )
 from flowfabric.contract.ids import Kind, Lane
 from flowfabric.contract.lease import Lease
+from flowfabric.contract.payloads import Payload
 
 BATCH: Final = 1_000
 ENDED_OF: Final = 50
@@ -36,7 +37,8 @@ KINDS: Final = (KIND, *(Kind(f"kind-{number}") for number in range(9)))
 SAMPLES: Final = 40
 LOOK_S: Final = 3.0
 
-RUNS: Final = "/v1/executions?limit=50"
+ROWS: Final = 50
+RUNS: Final = f"/v1/executions?limit={ROWS}"
 ENDS: Final = (
     "/v1/executions/history?from_ms={hour}&slice_ms=60000",
     "/v1/executions/history?from_ms={day}&slice_ms=1800000",
@@ -50,20 +52,22 @@ PAGES: Final = {
         RUNS,
     ),
     "runs": (RUNS, "/v1/executions/counts", "/v1/executions?state=completed&limit=100"),
+    "runs with inputs": (RUNS, "/v1/lanes", "/v1/workers", *(f"{{row{n}}}/context" for n in range(ROWS))),
     "runs of a state": (f"{RUNS}&state=waiting", "/v1/executions/counts"),
     "runs of a task": (f"{RUNS}&kind=kind-3", "/v1/executions/counts?kind=kind-3"),
     "runs with a tag": (f"{RUNS}&tag=bench.number%3D7",),
     "failures": (f"{RUNS}&states=failed%2Cexpired", "/v1/executions/causes?limit=50"),
     "search": ("/v1/executions/tags?text=42", "/v1/executions?limit=10&id_prefix={id}"),
+    "search for an input": ("/v1/executions/tags?text=4201&limit=5", f"{RUNS}&tag=input.order%3D4201"),
     "lanes and workers": ("/v1/lanes", "/v1/executions/counts", "/v1/workers"),
     "a run": ("{run}/describe", "{run}/attempts", "{run}/leases", "{run}/context"),
     "an id": ("/v1/executions?limit=10&id_prefix={id}",),
 }
-"""What each page asks for, one after the other."""
+"""The requests of each page, made one after the other. A row without `show` costs a request for its input."""
 
 
 def times() -> dict[str, int]:
-    """Return the instants that pages ask about."""
+    """Return the start of the last hour and of the last day."""
     now_ms = int(time.time() * 1_000)
     return {"hour": now_ms - 3_600_000, "day": now_ms - 86_400_000}
 
@@ -77,7 +81,9 @@ async def pages(store: str, runs: int) -> dict[str, Any]:
         loaded_s = time.perf_counter() - began
         execution_id = await _end_some(backend, runs // ENDED_OF)
         async with serving(where.url) as server:
-            took_ms = await asyncio.to_thread(_load_all, server.url, execution_id)
+            took_ms, cpu_ms = await asyncio.to_thread(
+                _load_all, server.url, execution_id, lambda: process_cpu_s(server.pid) + where.cpu_s()
+            )
         await backend.close()
     slowest = max(took_ms, key=lambda name: percentile(took_ms[name], 0.95))
     return {
@@ -85,6 +91,7 @@ async def pages(store: str, runs: int) -> dict[str, Any]:
         "slowest": slowest,
         "p95_ms": percentile(took_ms[slowest], 0.95),
         **{name: percentile(found, 0.95) for name, found in took_ms.items()},
+        **{f"{name}, cpu_ms": spent for name, spent in cpu_ms.items()},
     }
 
 
@@ -95,12 +102,19 @@ async def _fill(backend: Backend, runs: int) -> None:
             ExecutionCreate(
                 kind=KINDS[number % len(KINDS)],
                 lane=LANES[number // BATCH % len(LANES)],
-                input=payload(64),
-                tags={"bench.number": str(number // 10_000)} if number % 100 == 0 else {},
+                input=Payload(b'{"order": %d, "customer": "customer-%d"}' % (number, number % 1_000)),
+                tags=_tags(number),
             )
             for number in numbers
         )
         await backend.execution.create_many(ExecutionCreateMany(executions=batch))
+
+
+def _tags(number: int) -> dict[str, str]:
+    """One task in ten has `show=["order"]`, and one run in a hundred has a tag of its own."""
+    if number % len(KINDS) == 1:
+        return {"input.order": str(number)}
+    return {"bench.number": str(number // 10_000)} if number % 100 == 0 else {}
 
 
 async def _end_some(backend: Backend, count: int) -> str:
@@ -128,26 +142,42 @@ async def _end_some(backend: Backend, count: int) -> str:
     return last
 
 
-def _load_all(url: str, execution_id: str) -> dict[str, list[float]]:
+def _load_all(
+    url: str, execution_id: str, cpu_s: Callable[[], float]
+) -> tuple[dict[str, list[float]], dict[str, float]]:
+    """Return by page the elapsed times, and the mean processor time of server and store, in milliseconds."""
     connection = HTTPConnection(urlsplit(url).netloc)
-    names = {"run": f"/v1/executions/{quote(execution_id, safe='')}", "id": execution_id[-36:-28]}
-    found: dict[str, list[float]] = {name: [] for name in PAGES}
+
+    def get(request: str) -> bytes:
+        connection.request("GET", request)
+        answer = connection.getresponse()
+        body = answer.read()
+        if answer.status != 200:
+            raise RuntimeError(f"{request}: {body[:300]!r}")
+        return body
+
+    names = {"run": _path(execution_id), "id": execution_id[-36:-28]}
+    for number, row in enumerate(json.loads(get(RUNS))["executions"]):
+        names[f"row{number}"] = _path(row["execution_id"])
+    took_ms: dict[str, list[float]] = {name: [] for name in PAGES}
+    cpu_ms = dict.fromkeys(PAGES, 0.0)
     for _ in range(SAMPLES):
         for name, requests in PAGES.items():
-            began = time.perf_counter()
+            spent_s, began = cpu_s(), time.perf_counter()
             for request in requests:
-                connection.request("GET", request.format(**names, **times()))
-                answer = connection.getresponse()
-                body = answer.read()
-                if answer.status != 200:
-                    raise RuntimeError(f"{request}: {body[:300]!r}")
-            found[name].append((time.perf_counter() - began) * 1_000)
+                get(request.format(**names, **times()))
+            took_ms[name].append((time.perf_counter() - began) * 1_000)
+            cpu_ms[name] += (cpu_s() - spent_s) * 1_000 / SAMPLES
     connection.close()
-    return found
+    return took_ms, cpu_ms
+
+
+def _path(execution_id: str) -> str:
+    return f"/v1/executions/{quote(execution_id, safe='')}"
 
 
 async def watched_drain(store: str, tasks: int, slots: int, size: int, most: int) -> dict[str, Any]:
-    """Claim and complete everything while somebody has the dashboard open, with its counts and the feed of changes."""
+    """Claim and complete everything while the dashboard is open, with its counts and the feed of changes."""
     async with place(store) as where:
         backend = await connect(where.url)
         await fill(backend, tasks, size)
@@ -162,7 +192,7 @@ async def watched_drain(store: str, tasks: int, slots: int, size: int, most: int
 
 @asynccontextmanager
 async def _watching(url: str) -> AsyncIterator[None]:
-    """Keep somebody looking, in a process of their own."""
+    """Keep a dashboard open, in a process of its own."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "bench.child", "watcher", json.dumps({"url": url})),
         stdout=asyncio.subprocess.PIPE,
@@ -178,7 +208,7 @@ async def _watching(url: str) -> AsyncIterator[None]:
 
 
 async def watcher(url: str) -> None:
-    """Do what the dashboard does: hear of a change, read the list of runs, and listen again, until the process ends."""
+    """Act as the dashboard: wait for a change, read the list of runs, and listen again, until the process ends."""
     netloc = urlsplit(url).netloc
     connection = HTTPConnection(netloc)
     print("watching", flush=True)
