@@ -1,4 +1,4 @@
-"""Arguments by which people tell the runs of a task apart are tags of the runs, however these are submitted."""
+"""Arguments by which people tell the runs of a task apart are tags of the runs."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def pack_all(ctx: Context) -> None:
 
 
 async def test_shown_arguments_are_tags() -> None:
-    """Those that are given and plain; a tag of the submitter's own counts."""
+    """Plain arguments become tags; the submitter's own tag wins."""
     async with embedded() as ff, Worker(ff.backend, app):
         await ff.client.submit(pack, order=1, customer="Ada", note="soon")
         await ff.client.submit_many(pack.using(tags={"input.order": "two"}), [{"order": 2}])
@@ -37,8 +37,16 @@ async def test_shown_arguments_are_tags() -> None:
     ]
 
 
+async def test_each_run_of_a_batch_has_its_own_tags() -> None:
+    """An argument that one run leaves out is not taken from another."""
+    async with embedded() as ff:
+        await ff.client.submit_many(pack, [{"order": 1, "customer": "Ada"}, {"order": 2}])
+        found = [run.tags async for run in ff.client.list(task="pack")]
+    assert sorted(found, key=str) == [{"input.order": "1", "input.customer": "Ada"}, {"input.order": "2"}]
+
+
 @pytest.mark.parametrize("show", [["colour"], "order"])
-def test_what_is_no_argument_cannot_be_shown(show: list[str]) -> None:
+def test_only_arguments_can_be_shown(show: list[str]) -> None:
     """It is refused where the task is made."""
     with pytest.raises(Misuse, match="show"):
         App("other").task(show=show)(pack.function)

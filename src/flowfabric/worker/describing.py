@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from flowfabric.client.submitting import SHOW_KEYWORD
 from flowfabric.contract import limits
 from flowfabric.contract.ids import Kind
 from flowfabric.contract.worker import TaskDescription
@@ -17,11 +18,11 @@ from flowfabric.worker.task import AnyTask
 from flowfabric.worker.values import encode_json
 
 SCHEMAS_BYTES_MAX = limits.BODY_SIGNAL_MAX // 2
-"""Of one worker: what it registers with has a limit, and schemas that do not fit are left out."""
+"""Of one worker: its registration has a size limit, and schemas that do not fit are left out."""
 
 
 def describe(tasks: Sequence[AnyTask]) -> tuple[TaskDescription, ...]:
-    """Describe tasks for whoever wants to submit them."""
+    """Describe tasks for submitters."""
     left = SCHEMAS_BYTES_MAX
     found: list[TaskDescription] = []
     for task in tasks:
@@ -29,7 +30,7 @@ def describe(tasks: Sequence[AnyTask]) -> tuple[TaskDescription, ...]:
         text = " ".join(about.split()).encode("utf-8", "replace")[: limits.TASK_ABOUT_BYTES_MAX]
         signature = task.signature
         takes = input_schema(signature.annotations, signature.defaults, takes_more=signature.takes_more)
-        schema = msgspec.json.encode(takes)
+        schema = msgspec.json.encode(takes | ({SHOW_KEYWORD: task.show} if task.show else {}))
         if len(schema) > min(left, limits.TASK_SCHEMA_BYTES_MAX):
             schema = b""
         left -= len(schema)
@@ -50,12 +51,12 @@ def input_schema(
     for name, annotation in annotations.items():
         schema = _schema_of(annotation)
         own = schema.pop("$defs", {})
-        # Two types of one name: of the later one nothing is said.
+        # Two types of one name: the later one gets no schema.
         if any(definitions.get(each, own[each]) != own[each] for each in own):
             schema, own = {}, {}
         definitions |= own
         if name in defaults:
-            # One without a JSON form stays untold; the argument need not be given all the same.
+            # A default without a JSON form is left out; the argument is still optional.
             with suppress(TypeError, ValueError, RecursionError):
                 schema["default"] = msgspec.json.decode(encode_json(defaults[name]))
         properties[name] = schema
@@ -71,7 +72,7 @@ def input_schema(
 def _schema_of(annotation: Any) -> dict[str, Any]:
     try:
         return msgspec.json.schema(annotation, schema_hook=_text)
-    except Exception:  # types are the program's own, and say what they like
+    except Exception:  # types are the program's own, and may raise anything
         adapter = models.adapter_of(annotation)
     try:
         schema: dict[str, Any] = adapter.json_schema() if adapter is not None else {}
