@@ -32,18 +32,18 @@ from flowfabric.contract.step import StepDone, StepsStore
 
 RUNS: Final = 1_400
 PATIENCE_S: Final = 3.5
-"""A machine that is slower than that plays fewer runs."""
+"""Processor time; a slower machine plays fewer runs."""
 HOUR_MS: Final = 3_600_000
 DAY_MS: Final = 22 * HOUR_MS
 IMPORTED: Final = 3_000
 _POLICY: Final = ExecutionPolicy(retention_ms=7 * 24 * HOUR_MS)
 
 Run = AsyncGenerator[float]
-"""What it yields is when it goes on."""
+"""Yields the instants at which it goes on."""
 
 
 async def play(file: Path) -> None:
-    """Write the day's store to a file, instead of what was there."""
+    """Write the day's store to a file, replacing its content."""
     for ending in ("", "-wal", "-shm"):
         file.with_name(file.name + ending).unlink(missing_ok=True)
     now_ms = int(time.time() * 1_000)
@@ -63,12 +63,12 @@ async def _play(day: _Day) -> None:
     special = day.special()
     going = [(at_ms, next(number), run) for at_ms, run in (*special, *day.usual_ones())]
     heapq.heapify(going)
-    until = time.monotonic() + PATIENCE_S
+    until = time.process_time() + PATIENCE_S
     begun: set[int] = set()
     while going:
         at_ms, key, run = heapq.heappop(going)
         is_usual = key >= len(special)
-        if is_usual and key % 4 and key not in begun and time.monotonic() > until:
+        if is_usual and key % 4 and key not in begun and time.process_time() > until:
             await run.aclose()
             continue
         begun.add(key)
@@ -79,7 +79,7 @@ async def _play(day: _Day) -> None:
 
 
 class _Day:
-    """What happens in the day."""
+    """The runs of the day."""
 
     def __init__(self, backend: Backend, clock: ManualClock, end_ms: int) -> None:
         self.backend = backend
@@ -99,7 +99,7 @@ class _Day:
         for number in range(RUNS):
             part = 0.5 + math.asin(2 * chance.random() - 1) / math.pi * 0.9
             at_ms = start_ms + part * DAY_MS
-            if number % 5 == 0:
+            if number % 7 == 0:
                 at_ms = self.end_ms - chance.random() * HOUR_MS
             found.append((at_ms, self.usual(chance.choice(kinds), number, at_ms)))
         return found
@@ -107,9 +107,8 @@ class _Day:
     async def usual(self, kind: str, number: int, at_ms: float) -> Run:
         """One of the runs of which there are hundreds; for ten minutes no card can be charged."""
         usual = USUAL[kind]
-        lease = await self.begin(
-            kind, {"order": 4_000 + number}, {"order.id": str(4_000 + number)}, usual.lane
-        )
+        order = 4_000 + number
+        lease = await self.begin(kind, {"order": order}, {"input.order": str(order)}, usual.lane)
         took_ms = 1_000 * usual.seconds * math.exp(chance.gauss(0, usual.spread))
         is_down = kind == "order.charge" and 24 < (self.end_ms - at_ms) / 60_000 < 34
         fails = is_down or chance.random() < usual.failing
@@ -119,9 +118,7 @@ class _Day:
             await self.keep(lease, StepDone(name=name, payload=Payload(b"true"), started_at_ms=began_ms))
         if not usual.steps or fails:
             yield self.clock.now_ms() + took_ms
-        why = (
-            "ConnectionError: the card network did not answer" if is_down else usual.failure.format(n=number)
-        )
+        why = "ConnectionError: the card network did not answer" if is_down else usual.failure.format(n=order)
         await (self.fail(lease, why) if fails else self.complete(lease, "done"))
 
     async def agent(self) -> Run:
@@ -130,8 +127,8 @@ class _Day:
         for number, turn in enumerate(TURNS):
             began_ms = self.clock.now_ms()
             yield began_ms + chance.uniform(1_500, 14_000)
-            told = Payload(json.dumps(answered(number, QUESTION)).encode())
-            await self.keep(lease, StepDone(name=turn.name, payload=told, started_at_ms=began_ms))
+            payload = Payload(json.dumps(answered(number, QUESTION)).encode())
+            await self.keep(lease, StepDone(name=turn.name, payload=payload, started_at_ms=began_ms))
         await self.complete(lease, TURNS[-1].answer)
 
     async def catalog(self) -> Run:
@@ -144,18 +141,18 @@ class _Day:
             await self.keep(lease, *pages)
         await self.complete(lease, IMPORTED)
 
-    async def begin(self, kind: str, given: Any, tags: dict[str, str], lane: str = "default") -> Lease:
+    async def begin(self, kind: str, arguments: Any, tags: dict[str, str], lane: str = "default") -> Lease:
         """Submit a run, and have a worker take it."""
-        where, what = Lane(lane), Kind(kind)
-        body = Payload(json.dumps(given).encode())
+        queue, task = Lane(lane), Kind(kind)
+        body = Payload(json.dumps(arguments).encode())
         await self.backend.execution.create(
-            ExecutionCreate(kind=what, lane=where, tags=tags, input=body, creator="shop", policy=_POLICY)
+            ExecutionCreate(kind=task, lane=queue, tags=tags, input=body, creator="shop", policy=_POLICY)
         )
         claim = LeaseClaim(
             worker_id=WorkerId("node"),
             worker_instance=WorkerInstance("node:1"),
-            lanes=(where,),
-            kinds=(what,),
+            lanes=(queue,),
+            kinds=(task,),
             lease_ttl_ms=LEASE_TTL_MAX_MS,
         )
         return (await self.backend.lease.claim(claim)).leases[0]
@@ -168,16 +165,16 @@ class _Day:
 
     async def complete(self, lease: Lease, result: Any) -> None:
         """End a run with success."""
-        told = Payload(json.dumps(result).encode())
+        payload = Payload(json.dumps(result).encode())
         await self.backend.execution.complete(
-            ExecutionComplete(execution_id=lease.execution_id, fence=lease.fence, result=told)
+            ExecutionComplete(execution_id=lease.execution_id, fence=lease.fence, result=payload)
         )
 
     async def fail(self, lease: Lease, why: str) -> None:
         """End a run with a failure, which its log names too."""
-        who: dict[str, Any] = {"execution_id": lease.execution_id, "fence": lease.fence}
+        held: dict[str, Any] = {"execution_id": lease.execution_id, "fence": lease.fence}
         line = LogLine(self.clock.now_ms(), "error", why)
-        await self.backend.attempt.write_log(AttemptWriteLog(**who, number=1, lines=(line,)))
+        await self.backend.attempt.write_log(AttemptWriteLog(**held, number=1, lines=(line,)))
         await self.backend.execution.fail(
-            ExecutionFail(**who, failure_class=FailureClass.PERMANENT, message=why)
+            ExecutionFail(**held, failure_class=FailureClass.PERMANENT, message=why)
         )

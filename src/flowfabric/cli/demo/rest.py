@@ -25,30 +25,28 @@ async def follow(url: str) -> None:
     async with flowfabric.connect(url) as client:
         await _begin(client)
         for number in itertools.count():
-            await asyncio.sleep(chance.uniform(1, 6))
+            await asyncio.sleep(chance.uniform(5, 15))
             with suppress(FlowFabricError):  # the next customer tries again
                 await client.submit(shop.notify, to=f"customer-{number}@example.org")
-                if number % 20 == 0:
-                    await client.submit(shop.research)
-                if number % 30 == 5:
-                    await client.submit(
-                        shop.fulfil, order=8_900 + number, fails=True, tags={"order.id": str(8_900 + number)}
-                    )
+                if number % 8 == 0:
+                    await client.submit(shop.research, question=shop.QUESTION)
+                if number % 30 == 12:
+                    await client.submit(shop.fulfil, order=8_900 + number, fails=True)
 
 
 async def _begin(client: Client) -> None:
-    """Submit what is under way when somebody opens the dashboard."""
+    """Submit the runs that are under way when the dashboard opens."""
     stores = client.stores
     await stores.budget.create(
         BudgetCreate(budget_id="hotel-adler", hard={"tokens": 40_000}, reset_interval_ms=86_400_000)
     )
     await stores.lane.set_state(LaneSetState(lane=Lane("newsletter"), state=LaneState.PAUSED))
-    await client.submit(shop.fulfil, order=8_812, fails=True, tags={"order.id": "8812"})
+    await client.submit(shop.fulfil, order=8_812, fails=True)
     await client.submit(shop.price, article="chair-oak", cents=99_00)
     await client.submit(shop.month())
     await client.submit(shop.fair, town="Leipzig")
     for pause in (20.0, 35.0):
-        await client.submit(shop.research, pause=pause, tags={"agent.name": "buyer"})
+        await client.submit(shop.research, question=shop.QUESTION, pause=pause, tags={"agent.name": "buyer"})
     for name in ("summer.mov", "oak-tables.mov", "opening.mov", "van.mov"):
         await client.submit(shop.encode, name=name)
     for number in range(14):

@@ -1,4 +1,4 @@
-"""The tasks of the demonstration's shop. They only wait, and return what such tasks would."""
+"""The tasks of the demonstration's shop. They only wait, and return plausible results."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SOLD: Final = {"north": 412, "south": 389, "west": 530, "east": 297}
 
 
 class Turn(NamedTuple):
-    """What an agent asks a model, and what that answers."""
+    """An agent's prompt, and the model's answer."""
 
     name: str
     prompt: str
@@ -57,14 +57,14 @@ QUESTION: Final = "Which suppliers could deliver 400 oak tables by March?"
 
 
 def answered(number: int, question: str) -> dict[str, Any]:
-    """Return what a model answers at a turn, as its interface would."""
+    """Return a model's answer at a turn, as its interface would."""
     turn = TURNS[number]
     read, wrote = 900 + 1_400 * number + chance.randrange(300), 90 + 4 * len(turn.answer)
     return {
         "model": "large-2",
         "messages": [{"role": "user", "content": f"{question}\n\n{turn.prompt}"}],
         "text": turn.answer,
-        "tool_calls": [{"name": name, "input": given} for name, given in turn.tools],
+        "tool_calls": [{"name": name, "input": arguments} for name, arguments in turn.tools],
         "usage": {"input_tokens": read, "output_tokens": wrote},
         "cost_usd": round(read * 3e-6 + wrote * 15e-6, 5),
     }
@@ -82,14 +82,15 @@ async def work(seconds: float, value: Any = None) -> Any:
     return value
 
 
-@app.task(name="agent.research", retries=1, max_running=8)
+@app.task(name="agent.research", retries=1, max_running=8, show=["question"])
 async def research(ctx: Context, question: str = QUESTION, pause: float = 3) -> str:
     """Answer a buyer's question with a model and tools."""
     text = ""
     for number, turn in enumerate(TURNS):
         await ctx.progress(percent=100 * number / len(TURNS), message=turn.name)
         text = (await ctx.step(turn.name, think, number, question, pause))["text"]
-        ctx.log.info(f"{turn.name}: {text}")
+        for tool, _ in turn.tools:
+            ctx.log.info(f"used {tool}")
         await ctx.stream(text + "\n", type="text")
     return text
 
@@ -113,9 +114,10 @@ async def fulfil(ctx: Context, order: int, fails: bool = False) -> str:
 
 
 @app.task(name="parcel.label")
-async def label(number: int) -> str:
+async def label(ctx: Context, number: int) -> str:
     """Print a label."""
     await asyncio.sleep(chance.uniform(0.6, 3.5))
+    ctx.log.info(f"printed DE{number:09}")
     return f"DE{number:09}"
 
 
@@ -138,19 +140,19 @@ async def encode(ctx: Context, name: str, seconds: int = 600) -> str:
 @app.task(name="text.translate", budget="hotel-adler", estimate={"tokens": 4_000})
 async def translate(ctx: Context, page: str) -> str:
     """Translate a page for a customer, as long as their budget lasts."""
-    await ctx.usage.report(tokens=3_800)
+    await ctx.usage.report(tokens=4_000)
     return page
 
 
 @app.task(name="newsletter.send", lane="newsletter")
 async def newsletter(to: str) -> str:
-    """Send a newsletter; its lane is paused."""
+    """Send a newsletter; its queue is paused."""
     return to
 
 
 @app.task(name="price.change")
 async def price(ctx: Context, article: str, cents: int) -> str:
-    """Change a price once somebody has approved it."""
+    """Change a price after approval."""
     about = {"article": article, "now": "89.00 EUR", "then": f"{cents / 100:.2f} EUR"}
     verdict = await ctx.wait_for_signal("new price", about=about, timeout="1d")
     return "changed" if verdict.approved else "kept"
@@ -167,21 +169,21 @@ async def fair(ctx: Context, town: str) -> None:
 
 @app.task(name="sales.count")
 async def count(region: str) -> int:
-    """Count what was sold in a region."""
+    """Count a region's sales."""
     await asyncio.sleep(chance.uniform(1, 6))
     return SOLD[region]
 
 
 @app.task(name="sales.report")
 async def report(ctx: Context, sold: list[int]) -> str:
-    """Write the report; somebody reads it before it goes out."""
+    """Write the report; it needs approval before it goes out."""
     text = f"{sum(sold):,} pieces in {len(sold)} regions"
-    await ctx.wait_for_signal("report", about={"report": text}, timeout="2d")
+    await ctx.wait_for_signal("report", about={"sold": text}, timeout="2d")
     return text
 
 
 def month() -> Flow:
-    """The month's report, of what all regions have sold."""
+    """The month's report on the sales of all regions."""
     flow = app.workflow("month.close")
     counted = flow.map(count, list(SOLD))
     written = flow.add(report, sold=counted.result)
@@ -230,14 +232,14 @@ USUAL: Final = {
     ),
     "search.index": Usual(12, 0.12, 0.4, 0.0),
     "invoice.read": Usual(
-        6, 7.5, 0.5, 0.03, "ValueError: no total on page {n}", ("fetch", "read text", "find total")
+        6, 7.5, 0.5, 0.03, "ValueError: no total in invoice {n}", ("fetch", "read text", "find total")
     ),
     "video.preview": Usual(
         4,
         48.0,
         0.7,
         0.05,
-        "TimeoutError: the encoder took longer than 300 s",
+        "TimeoutError: the encoder did not answer",
         ("cut", "encode"),
         lane="media",
     ),
@@ -250,7 +252,7 @@ def _known(name: str, usual: Usual) -> None:
         await asyncio.sleep(usual.seconds)
         return f"{order} for {customer}"
 
-    app.task(name=name, lane=usual.lane)(again)
+    app.task(name=name, lane=usual.lane, show=["order"])(again)
 
 
 for _name, _usual in USUAL.items():
