@@ -1,6 +1,6 @@
 """One browser, one server and one worker for all tests of this folder.
 
-Without Chromium the tests are skipped, and fail where CI=true. The browser resolves no name and so reaches nobody but
+Without Chromium the tests are skipped, and fail where CI=true. The browser resolves no name and so reaches only
 the servers of the tests.
 """
 
@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
 from typing import Any, Final
 
 import pytest
@@ -24,15 +25,22 @@ from tests.dashboard.site import Site
 from tests.worker.rig import opened
 
 PATIENCE_MS: Final = 30_000
-"""How long a test waits for what must happen; never how long it takes."""
-ARGUMENTS: Final = ("--no-sandbox", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
+"""The longest wait for an expected event."""
+ARGUMENTS: Final = (
+    "--no-sandbox",
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+    # Chromium draws parts of each window as web pages, on an emulated GPU. That doubles the cost of a tab.
+    "--disable-gpu",
+    "--disable-features=InitialWebUI,PaintHolding,PreloadTopChromeWebUI,"
+    "WebUIOmniboxAimPopup,WebUIOmniboxFullPopup,WebUIOmniboxPopup",
+)
 EXPECTED: Final = (
     "400 (Bad Request)",
     "401 (Unauthorized)",
     "404 (Not Found)",
     "net::ERR_CONNECTION_REFUSED",
 )
-"""What the browser itself writes to the console about answers that a test provokes."""
+"""The browser's own console lines about answers that a test provokes."""
 
 expect.set_options(timeout=PATIENCE_MS)
 
@@ -70,7 +78,21 @@ async def site(browser: Browser) -> AsyncGenerator[Site]:
 
 @pytest_asyncio.fixture(loop_scope="package")
 async def page(browser: Browser) -> AsyncGenerator[Page]:
-    """A fresh tab. The test fails if the page logged an error, or ran anything that a text brought along."""
+    """A fresh tab."""
+    async with _tab(browser) as page:
+        yield page
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="package")
+async def shared_page(browser: Browser) -> AsyncGenerator[Page]:
+    """One tab for many short tests: opening it costs more than they do."""
+    async with _tab(browser) as page:
+        yield page
+
+
+@asynccontextmanager
+async def _tab(browser: Browser) -> AsyncGenerator[Page]:
+    """Fail in the end if the page logged an error, or ran anything that a text brought along."""
     problems: list[str] = []
     context = await browser.new_context(
         viewport={"width": 1280, "height": 800},

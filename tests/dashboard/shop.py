@@ -93,7 +93,7 @@ async def answer(ctx: Context, question: str, number: int = 0) -> str:
 
 @app.task(name="trip.book")
 async def book(ctx: Context, rounds: int = 1) -> None:
-    """Take a request, begin anew, take another, and fail; what was booked is undone."""
+    """Take a request, begin anew, take another, and fail; the booking is undone."""
     await ctx.inbox("requests").get(timeout="1h")
     await ctx.stream("asked", type="text")
     if rounds:
@@ -134,3 +134,42 @@ async def proof(ctx: Context) -> None:
     if ctx.attempt == 0:
         raise CardDeclined("no ink")
     await ctx.wait_for_signal("ink")
+
+
+@app.task(name="agent.think")
+async def think(ctx: Context) -> None:
+    """Keep a model's answer as a step."""
+    usage = {"input_tokens": 9, "output_tokens": 3}
+    tools = [{"name": "count", "input": {"up_to": 42}}]
+    await ctx.step(
+        "think", dict, model="m", prompt="How many?", text="Forty-two.", usage=usage, tool_calls=tools
+    )
+
+
+@app.task(name="book.make")
+async def make(ctx: Context) -> None:
+    """Write, and call tasks that write: one at once, the others in a map."""
+    await ctx.stream("making", type="text")
+    await ctx.call(answer, question="how long?")
+    await ctx.map(bind, [1, 2])
+
+
+@app.task(name="book.bind")
+async def bind(ctx: Context, volume: int) -> None:
+    """Log, and call a task that writes."""
+    ctx.log.info(f"binding {volume}")
+    await ctx.call(render, order=volume, note=f"bill {volume}")
+
+
+@app.task(name="stock.check")
+async def check(ctx: Context) -> None:
+    """Wait for a map, in which one member fails and two wait for a worker."""
+    await ctx.map(check_shelf, ["a", "b", "c"])
+
+
+@app.task(name="shelf.check")
+async def check_shelf(ctx: Context, shelf: str) -> None:
+    """Fail for the first shelf; call a task that no worker has for the others."""
+    if shelf == "a":
+        raise CardDeclined("shelf a has fallen over")
+    await ctx.call("shelf.weigh")

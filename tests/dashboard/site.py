@@ -32,6 +32,11 @@ class Site:
         return run
 
 
+def short(run: Run[Any]) -> str:
+    """Return the part of an id that pages show."""
+    return run.id.rpartition(":")[2][:8]
+
+
 async def confirm(page: Page, name: str) -> None:
     """Press the button of a dialog."""
     await page.get_by_role("dialog").get_by_role("button", name=name).click()

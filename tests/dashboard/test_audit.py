@@ -35,7 +35,7 @@ async def test_who_changed_what(site: Site, page: Page) -> None:
     await expect(rows.filter(has_text="audited")).to_contain_text("done")
     await expect(rows.filter(has_text="execution.cancel")).to_have_count(0)
     await page.get_by_label("Until").fill("2001-01-31")
-    await expect(page.get_by_role("main")).to_contain_text("Nobody did anything like this")
+    await expect(page.get_by_role("main")).to_contain_text("No entries match")
 
 
 async def test_older_entries_have_pages_of_their_own(page: Page) -> None:

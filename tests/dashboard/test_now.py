@@ -33,7 +33,7 @@ async def test_what_to_do(site: Site, page: Page) -> None:
     await confirm(page, "Rerun")
     await expect(page.get_by_role("status")).to_contain_text("started again")
     assert (await run.describe()).replay_count == 1
-    people = page.get_by_role("region", name="Waiting for people")
+    people = page.get_by_role("region", name="Waiting for approval")
     await expect(people).to_contain_text("GOOD NEWS")
     await people.get_by_role("button", name="Approve review").click()
     await confirm(page, "Approve")

@@ -29,6 +29,7 @@ async def test_undone_run(site: Site, page: Page) -> None:
     await expect(rows).to_contain_text(
         ["Attempt 1", "requests", f"{seat}undone", "requests", "Undoing", seat]
     )
+    await expect(page.get_by_role("region", name="Timeline")).to_contain_text("Timeline1 step")
     assert await page.locator("#odd, main script").count() == 0
 
 
@@ -45,3 +46,19 @@ async def test_address_of_a_step(site: Site, page: Page) -> None:
     await page.reload()
     await expect(last).to_be_in_viewport()
     await expect(page.get_by_role("region", name="Returned")).to_contain_text("2999")
+
+
+async def test_output_of_called_tasks(site: Site, page: Page) -> None:
+    """It comes live and from any depth, each line with the name of its call; a chosen call shows its own alone."""
+    shop.opened.clear()
+    run = await site.ff.submit("book.make")
+    await page.goto(site.at("runs", run))
+    lines = page.get_by_role("log").locator(".frame")
+    await expect(lines).to_contain_text(["making", "agent.answerThe answer"])
+    shop.opened.set()
+    await expect(lines.filter(has_text="agent.answer")).to_contain_text("The answer is 42.")
+    await expect(lines.filter(has_text="binding 2").first).to_contain_text("book.bind[1]")
+    await expect(lines.filter(has_text="bill 1")).to_contain_text("book.bind[0] / invoice.render")
+    await page.get_by_role("button", name="agent.answer, Completed").click()
+    await expect(lines).to_contain_text(["The answer is 42."])
+    await expect(lines).to_have_count(1)

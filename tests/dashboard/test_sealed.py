@@ -21,6 +21,7 @@ from flowfabric.payloads.sealing import Field
 from flowfabric.server.run import listening
 from flowfabric.server.settings import ServerSettings
 from flowfabric.worker import Worker
+from tests.dashboard.checks import check
 from tests.dashboard.site import Site, confirm
 from tests.worker.rig import opened
 
@@ -196,6 +197,7 @@ async def test_a_key_opens_values_in_this_tab(
         await expect(result).to_contain_text("Encrypted with the key one")
         assert SECRET not in await page.content()
         await result.get_by_role("button", name="Open with a key").click()
+        await check(page, "keys")
         await page.get_by_role("dialog").get_by_label("Keys").fill(keys.read_text())
         await confirm(page, "Open")
         await expect(result).to_contain_text(f"Dear {SECRET}")

@@ -11,6 +11,7 @@ from flowfabric.contract.states import LaneState
 from flowfabric.provision.loopback import free_port
 from flowfabric.server.run import running
 from flowfabric.server.settings import ServerSettings
+from tests.dashboard.checks import check
 from tests.server.provider import CLIENT, SECRET, provider
 from tests.worker.rig import opened
 
@@ -35,7 +36,7 @@ async def test_log_in_change_and_log_out(page: Page) -> None:
             await page.goto(f"{url}/#/audit?what=lane.set_state")
             await page.get_by_role("dialog").get_by_role("button", name="Log in").click()
             await page.get_by_role("link", name="Continue").click()
-            await expect(page.get_by_label("What")).to_have_value("lane.set_state")
+            await expect(page.get_by_label("Operation")).to_have_value("lane.set_state")
             await page.keyboard.press("Control+k")
             await page.keyboard.type("pause default")
             await page.get_by_role("option", name="Pause queue default").click()
@@ -43,7 +44,10 @@ async def test_log_in_change_and_log_out(page: Page) -> None:
             await page.reload()
             await expect(page.get_by_role("row").last).to_contain_text("anna@example.org")
             await page.get_by_role("button", name="anna@example.org").click()
+            await check(page, "logging out")
             await page.get_by_role("button", name="Log out").click()
             await expect(page.get_by_role("heading")).to_have_text("You are logged out")
+            await check(page, "logged out")
             await page.goto(url)
             await expect(page.get_by_role("dialog")).to_contain_text("Log in to see this")
+            await check(page, "logging in")

@@ -81,6 +81,17 @@ def test_nothing_inline() -> None:
         assert not re.search(r"<script(?![^>]*\bsrc=)|<style|\son[a-z]+=|\sstyle=", text)
 
 
+def test_colours_and_sizes_are_defined_once() -> None:
+    """Only `tokens.css` has colours, type sizes, weights and radii, and each colour has a light and a dark value."""
+    files = {**FILES, "approval.css": resources.files(pages).joinpath("approval.css").read_text("utf-8")}
+    tokens = files.pop("dashboard/tokens.css")
+    own = r"#[0-9a-f]{3,8}\b|\b(?:rgb|hsl|oklch)a?\(|font(?:-size|-weight)?: [\d.]|radius:[^;]*\dpx"
+    for name, text in files.items():
+        if name.endswith(".css"):
+            assert not re.findall(own, text), name
+    assert not re.findall(r"--[\w-]+: (?:#|rgb).*", tokens)
+
+
 def test_text_stays_text() -> None:
     """No text is ever parsed as markup."""
     for name, text in FILES.items():

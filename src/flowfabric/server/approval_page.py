@@ -104,7 +104,7 @@ def _asked(code: str, asked: LinkAsked) -> tuple[str, str]:
     except UnicodeDecodeError:
         return (
             title,
-            f"{intro}<p>What is to be approved is no text, so it cannot be decided on this page.</p>",
+            f"{intro}<p>The request is no text, so it cannot be decided on this page.</p>",
         )
     return (
         title,
@@ -126,7 +126,7 @@ def _about(about: Payload, digest: str) -> str:
     Raises: `UnicodeDecodeError` when it is no text.
     """
     text = about.data.decode()
-    heading = "<h2>What is to be approved</h2>"
+    heading = "<h2>To be approved</h2>"
     if about.content_type != JSON_CONTENT_TYPE:
         return f'{heading}<pre class="about" dir="auto">{safe(text)}</pre>'
     fields = "".join(

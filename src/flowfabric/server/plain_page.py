@@ -1,4 +1,4 @@
-"""Pages for people that are one short text: approval links, and what becomes of a login.
+"""Pages for people that are one short text: approval links, and the outcome of a login.
 
 They need no script and no other file. What must stay true: users' text in them stays text.
 """
@@ -32,7 +32,7 @@ def inline(text: str) -> str:
 
 
 def safe(text: str) -> str:
-    """Return text for a page, with what could not be seen in it made visible."""
+    """Return text for a page, with its invisible characters named."""
     return _UNSEEN.sub(lambda found: f'<span class="unseen">U+{ord(found[0]):04X}</span>', escape(text))
 
 
@@ -61,7 +61,8 @@ def page(title: str, content: str, status: int = 200, more: tuple[tuple[bytes, b
 @cache
 def _look() -> tuple[str, tuple[tuple[bytes, bytes], ...]]:
     """Return the style, which is part of the page so that a proxy has one path to let through, and the headers."""
-    style = resources.files(pages).joinpath("approval.css").read_text(encoding="utf-8")
+    files = (resources.files(pages).joinpath(name) for name in ("dashboard/tokens.css", "approval.css"))
+    style = "".join(file.read_text(encoding="utf-8") for file in files)
     digest = base64.b64encode(hashlib.sha256(style.encode()).digest())
     policy = (
         b"default-src 'none'; style-src 'sha256-%b'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'"

@@ -1,10 +1,11 @@
-// The audit log: who changed what, when, from where and with which outcome. Its filters are in the address.
+// The audit log: each change with its person, time, address and outcome. Its filters are in the address.
 
 import { readAudit } from "./api.js";
 import { h } from "./dom.js";
 import { short } from "./format.js";
-import { empty, exactly, heading, tableHead } from "./parts.js";
+import { empty, exactly, heading, pageLink, tableHead } from "./parts.js";
 import { go, to } from "./route.js";
+import { TITLES } from "./words.js";
 
 const PAGE = 50;
 const FILTERS = ["by", "what", "about", "from", "until"];
@@ -34,15 +35,15 @@ function filters(page) {
     h("label", label, h("input", { name, value: query[name] ?? "", onchange: change, autocomplete: "off", spellcheck: "false", ...more }));
   const seen = [...new Set([...CONCEPTS, ...data.entries.map(({ operation }) => operation)])].sort();
   return h("form.filters", { onsubmit: (event) => event.preventDefault() },
-    field("by", "Who", { placeholder: "Anybody" }),
-    field("what", "What", { list: "operations", placeholder: "Anything" }),
+    field("by", "Person", { placeholder: "Any" }),
+    field("what", "Operation", { list: "operations", placeholder: "Any" }),
     h("datalist", { id: "operations" }, seen.map((value) => h("option", { value }))),
     field("about", "About", { placeholder: "A run's id, a queue" }),
     field("from", "From", { type: "date" }), field("until", "Until", { type: "date" }),
     FILTERS.some((name) => query[name]) && h("a", { href: "#/audit" }, "Clear"));
 }
 
-const said = ([name, value]) =>
+const fieldView = ([name, value]) =>
   [h("span", h("i", name), " ", name === "execution_id" ? h("a", { href: to("runs", value), title: value }, short(value)) : h("bdi", value)), " "];
 
 function row({ at_ms: at, actor, address, forwarded_for: forwarded, operation, about = {}, outcome = "ok", request_id: id }, page) {
@@ -50,24 +51,24 @@ function row({ at_ms: at, actor, address, forwarded_for: forwarded, operation, a
   return h("tr", { key: `${id}/${at}/${operation}/${JSON.stringify(fields)}` },
     h("td.when", exactly(at)),
     h("td.kind", actor ? h("a", { href: linkTo({ by: actor }, page) }, h("bdi", actor)) : operation === "login" ? "Unknown" : "No name", " ",
-      h("small", { title: forwarded && `The request says so; it came from ${address}` }, "from ", h("bdi", forwarded || address))),
+      h("small", { title: forwarded && `A header names this address; the request came from ${address}` }, "from ", h("bdi", forwarded || address))),
     h("td", h("a", { href: linkTo({ what: operation }, page) }, operation), " ",
       h("small", { class: outcome === "ok" ? null : "bad" }, outcome === "ok" ? "done" : outcome.replaceAll("_", " "))),
-    h("td.note", fields.map(said)));
+    h("td.note", fields.map(fieldView)));
 }
 
 function draw({ entries, next }, page) {
   const isFiltered = FILTERS.some((name) => page.query[name]);
   return [
-    heading("Audit log", "Changes made through this server. New runs and the reports of workers are in the runs themselves."),
+    heading(TITLES.audit, "Changes made through this server. New runs and the reports of workers are in the runs themselves."),
     filters(page),
     entries.length
-      ? h("table.audit", tableHead("When", "Who", "What", "About"), h("tbody", entries.map((entry) => row(entry, page))))
-      : next ? empty("Nothing found so far", "There are older entries to look through.") : empty(isFiltered ? "Nobody did anything like this" : "Nothing has been changed", "Entries are kept for a while only."),
+      ? h("table.audit", tableHead("Time", "Person", "Operation", "About"), h("tbody", entries.map((entry) => row(entry, page))))
+      : next ? empty("Nothing found so far", "There are older entries to look through.") : empty(isFiltered ? "No entries match" : "Nothing has been changed", "Entries are kept for a while only."),
     h("div.pager",
-      page.query.cursor && h("a.button", { href: linkTo({}, page) }, "Newest"),
-      next && h("a.button", { href: linkTo({ cursor: next }, page) }, "Older")),
+      page.query.cursor && pageLink("Newest", linkTo({}, page)),
+      next && pageLink("Older", linkTo({ cursor: next }, page))),
   ];
 }
 
-export default { title: "Audit log", every: 10_000, load, draw };
+export default { title: TITLES.audit, every: 10_000, load, draw };

@@ -20,8 +20,10 @@ export function offsetIn(timeZone, at = now()) {
   }
 }
 
-/** "76 ms", "4.2 s", "3 min 20 s", "2 h 14 min", "5 d 3 h". */
-export function length(ms) {
+/** "76 ms", "4.2 s", "3 min 20 s", "2 h 14 min", "5 d 3 h", never broken over two lines. */
+export const length = (ms) => inUnits(ms).replaceAll(" ", "\u00a0");
+
+function inUnits(ms) {
   if (ms < 1_000) return `${Math.max(0, Math.round(ms))} ms`;
   if (ms < 59_950) return `${(ms / 1_000).toFixed(ms < 9_950 ? 1 : 0)} s`;
   let left = Math.round(ms / 1_000);
@@ -45,7 +47,7 @@ export function ago(at) {
   return now() > at ? `${text} ago` : `in ${text}`;
 }
 
-/** Some languages have marks of direction in their dates, which nobody typed. */
+/** Some languages have invisible marks of direction in their dates. */
 const unmarked = (text) => text.replace(/[\u200e\u200f]/g, "");
 
 /** The time of today, else with its day. */
@@ -53,7 +55,7 @@ export const when = (at) => unmarked((new Date(at).toDateString() === new Date(n
 export const clock = (at) => unmarked(CLOCK.format(at));
 export const whole = (at) => WHOLE.format(at);
 
-/** An instant as clocks show it, also those of another time zone: "Tue 22 Dec, 06:00", with seconds if it has any. */
+/** An instant as clocks show it, also in another time zone: "Tue 22 Dec, 06:00", with seconds if it has any. */
 export function dated(at, timeZone = ZONE) {
   const second = at % 60_000 ? "2-digit" : undefined;
   return unmarked(new Date(at).toLocaleString(undefined, { timeZone, weekday: "short", day: "numeric", month: "short", hour: "2-digit", minute: "2-digit", second, hourCycle: "h23" }));
@@ -69,7 +71,7 @@ export const howMany = ({ count, more }) => (!more ? number(count) : count ? `${
 
 export const line = (value) => (typeof value === "string" ? value : JSON.stringify(value));
 
-/** What a record has as `input`, `result` or `payload`: text, a value of JSON, or a `Blob` of anything else. */
+/** A record's `input`, `result` or `payload`: text, a value of JSON, or a `Blob` of anything else. */
 export function payloadOf(record, name) {
   if (name in record) return record[name];
   const bytes = Uint8Array.from(atob(record[`${name}_base64`] ?? ""), (character) => character.charCodeAt(0));

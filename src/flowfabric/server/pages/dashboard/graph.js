@@ -1,4 +1,4 @@
-// The graph of a flow: what is in sight of it, as cards and the links between them.
+// The graph of a workflow: its visible part, as cards and the links between them.
 
 import { h } from "./dom.js";
 import { ago, counted, number, tookOf } from "./format.js";
@@ -8,28 +8,28 @@ import { briefly as whyItWaits, progressText } from "./reasons.js";
 import { isFlow, toRun } from "./route.js";
 import { ENDED, FAILED, sign, tone, word } from "./states.js";
 
-/** How far the graph is scrolled is known in steps; this much is drawn beside what is in sight. */
+/** The scroll position is known in steps; this much is drawn beside the visible part. */
 const STEP = 400;
 const BESIDE = 800;
 const SIGHT = 1_400;
-/** From this width on there are buttons that lead to what matters. */
+/** From this width on, buttons lead to failed and running members. */
 const WIDE = 1_600;
 const SIGNS_MAX = 4;
 
 /** A member that only waits for others, and whose result is theirs. */
 export const isJoin = (member) => member.is_flow && !member.child_count && member.upstream_count > 0;
 
-/** What a member is called. */
+/** A member's name. */
 export function nameOf(member) {
   const { name, execution: { kind } } = member;
-  // What a handler runs for each item of a list has its number for a name.
+  // The members of a map have their numbers for names.
   if (!isJoin(member)) return /^\d+$/.test(name) ? `${kind}[${name}]` : name || kind;
   const { need, upstream_count: all } = member;
   return need === 1 ? `First of ${all}` : need ? `${need} of ${all}` : `All of ${all}`;
 }
 
 /** How it stands with a member of a flow, in a few words. */
-export function briefly(member, { members, reasons }) {
+export function briefly(member, { members, reasons, held }) {
   const { execution, upstreams, upstream_count: all, child_count: parts } = member;
   const { public_state: state, started_at_ms: started, completed_at_ms: ended } = execution;
   const took = !isJoin(member) && tookOf(execution, ended);
@@ -37,6 +37,7 @@ export function briefly(member, { members, reasons }) {
   if (state === "completed" && took) return took;
   if (ENDED.has(state)) return word(state);
   if (state === "active") return progressText(execution.progress ?? {}) || word(state);
+  if (heldOf(execution, held)) return held.get(execution.execution_id).text;
   if (state === "delayed" && execution.not_before_ms) return `Starts ${ago(execution.not_before_ms)}`;
   if (state !== "waiting_children") return whyItWaits(execution, reasons?.get(execution.execution_id)) || word(state);
   if (parts && started) return `Running, ${counted(parts, "member")}`;
@@ -44,6 +45,9 @@ export function briefly(member, { members, reasons }) {
   if (all > upstreams.length || !open.length) return "Waits for others";
   return open.length === 1 && open[0] ? `Waits for ${nameOf(open[0])}` : `Waits for ${open.length} of ${all}`;
 }
+
+/** `{ state, text }` of a waiting member by the runs that hold it up; the member's own state may be newer. */
+const heldOf = ({ execution_id: id, public_state: state }, held) => ["suspended", "waiting_children"].includes(state) && held?.get(id);
 
 /** Count members by state, the worst first. */
 export function countStates(members) {
@@ -54,8 +58,8 @@ export function countStates(members) {
 }
 
 /**
- * Draw a flow. `look` is what the reader has set: `{ at }`, how far it is scrolled, and `change` is told what to change in
- * it; `chosen` is the key of the card whose members are listed, `choose` is told of another; `fold(member)` folds a flow
+ * Draw a workflow. `look` is the reader's setting: `{ at }`, the scroll position, and `change` changes
+ * it; `chosen` is the key of the card whose members are listed, `choose` chooses another; `fold(member)` folds a workflow
  * in it, or unfolds it.
  */
 export function graph(flow, flows, { look, change, chosen, choose, fold }) {
@@ -67,8 +71,8 @@ export function graph(flow, flows, { look, change, chosen, choose, fold }) {
     if (at !== (look.at ?? 0)) change({ at });
   };
   return h("section.flow", { "aria-label": "Graph" },
-    whole.width > WIDE && h("div.actions", [["failed", "Show what failed"], ["active", "Show what runs"]].map(([state, text]) => finder(whole, state, text))),
-    h("div.graph", { tabindex: "0", role: "group", "aria-label": "Members by what they depend on", onscroll: scroll },
+    whole.width > WIDE && h("div.actions", [["failed", "Go to a failed member"], ["active", "Go to a running member"]].map(([state, text]) => finder(whole, state, text))),
+    h("div.graph", { tabindex: "0", role: "group", "aria-label": "Members and their dependencies", onscroll: scroll },
       h("div.canvas", { style: sizeOf(whole) }, inside(whole, sight, { flows, chosen, choose, fold }))));
 }
 
@@ -82,7 +86,7 @@ function finder({ flow, cards }, state, text) {
 const px = (value) => `${Math.round(value)}px`;
 const sizeOf = ({ width, height }) => ({ width: px(width), height: px(height) });
 
-/** What is in sight of a flow: its links, and its cards before them. */
+/** The visible part of a workflow: its links, and its cards before them. */
 function inside({ flow, width, height, cards, links }, { from, until }, tools) {
   const isSeen = (left, right) => right > from && left < until;
   return [
@@ -111,8 +115,9 @@ function cardView({ card, left, top, width, height, inner }, flow, sight, tools)
   if (card.ids.length > 1) return groupView(card, flow, style, tools);
   const member = flow.members.get(card.ids[0]);
   const { execution } = member;
-  const { public_state: state } = execution;
-  const isLive = state === "waiting_children" && execution.started_at_ms;
+  const held = heldOf(execution, flow.held);
+  const state = held ? held.state : execution.public_state;
+  const isLive = !held && state === "waiting_children" && execution.started_at_ms;
   const shown = { key: card.key, class: `node ${isLive ? "live" : tone(state)} ${isLive || tone(state) !== "calm" ? "" : "idle"}`, style };
   const name = nameOf(member);
   const about = briefly(member, flow);

@@ -1,10 +1,10 @@
-// The members of a flow as a list: all, those in one state, or those of one card of the graph.
+// The members of a workflow as a list: all, or by state, or by card of the graph.
 
 import { now } from "./clock.js";
 import { h } from "./dom.js";
 import { number, short, tookOf } from "./format.js";
 import { briefly, countStates, isJoin, nameOf } from "./graph.js";
-import { empty, tableHead, time } from "./parts.js";
+import { empty, pageLink, tableHead, time } from "./parts.js";
 import { arrange } from "./places.js";
 import { go, to, toRun } from "./route.js";
 import { badge, FAILED, word } from "./states.js";
@@ -34,8 +34,8 @@ export function memberList(flow, page) {
       : flow.isWhole && empty("No members here", query.state ? "None is in this state now." : "They appear here once they are added."),
     found.length > PAGE && h("div.pager",
       h("p.about", `${number(from + 1)} to ${number(Math.min(from + PAGE, found.length))} of ${number(found.length)}`),
-      from > 0 && h("a.button", { href: link({ from: from - PAGE || "" }) }, "Back"),
-      from + PAGE < found.length && h("a.button", { href: link({ from: from + PAGE }) }, "Next")));
+      from > 0 && pageLink("Back", link({ from: from - PAGE || "" })),
+      from + PAGE < found.length && pageLink("Next", link({ from: from + PAGE }))));
 }
 
 function row(member, flow) {
@@ -43,12 +43,12 @@ function row(member, flow) {
   const { execution_id: id, kind, public_state: state, started_at_ms: started, completed_at_ms: ended } = execution;
   const name = nameOf(member);
   const address = toRun(execution);
-  const open = (event) => !isJoin(member) && !event.target.closest("a") && getSelection().isCollapsed && go(address);
+  const open = (event) => !event.target.closest("a") && getSelection().isCollapsed && go(address);
   const about = briefly(member, flow);
   const took = tookOf(execution, ended ?? (state === "active" ? now() : null));
-  return h("tr", { key: id, onclick: open },
+  return h("tr", { key: id, onclick: isJoin(member) ? null : open },
     h("td.state", badge(state)),
-    h("td.kind", isJoin(member) ? h("b", name) : h("a", { href: address, dir: "auto" }, name), h("span.id", name === kind ? short(id) : kind)),
+    h("td.kind", isJoin(member) ? h("b", name) : h("a", { href: address, dir: "auto" }, name), h("span.id", isJoin(member) ? "" : name.startsWith(kind) ? short(id) : kind)),
     h("td", { class: `note ${FAILED.has(state) ? "bad" : ""}` }, about !== word(state) && about !== took && h("span", { title: about, dir: "auto" }, about)),
     h("td.when", started && time(started)),
     h("td.took.figure", took));

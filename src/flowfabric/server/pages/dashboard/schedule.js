@@ -1,4 +1,4 @@
-// One schedule: its next instants, its latest runs, and what they are given.
+// One schedule: its next instants, its latest runs, and their input.
 
 import { may } from "./access.js";
 import { listRuns, readSchedule } from "./api.js";
@@ -9,6 +9,7 @@ import { briefly } from "./reasons.js";
 import { go, to } from "./route.js";
 import { CATCH_UP, OVERLAP, remove, switches, trouble } from "./schedules.js";
 import { badge, FAILED } from "./states.js";
+import { TITLES } from "./words.js";
 
 const RUNS = 20;
 
@@ -38,7 +39,7 @@ function draw({ schedule, runs }, page) {
   const { namespace } = page.query;
   const isElsewhere = next.some((at) => ![null, offsetIn(ZONE, at)].includes(offsetIn(timezone, at)));
   return [
-    h("p.trail", h("a", { href: to("schedules", "", { namespace }) }, "Schedules")),
+    h("p.trail", h("a", { href: to("schedules", "", { namespace }) }, TITLES.schedules)),
     heading(name, null, switches(schedule, page),
       may("operate") && h("a.button", { href: to("schedules", name, { edit: "it", namespace }) }, "Change"),
       !publisher && operateButton("Remove", async () => (await remove(schedule)) && go(to("schedules", "", { namespace })))),

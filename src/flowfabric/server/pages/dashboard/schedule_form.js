@@ -1,4 +1,4 @@
-// Creating a schedule, and changing one: when its task runs, and what it gets.
+// Creating a schedule, and changing one: when its task runs, and with which input.
 
 import { listWorkers, readSchedule, readTask, setSchedule } from "./api.js";
 import { h } from "./dom.js";
@@ -9,10 +9,11 @@ import { go, to } from "./route.js";
 import { CATCH_UP, OVERLAP, toSchedule } from "./schedules.js";
 import { lockedBy } from "./sealed.js";
 import { tasksOf } from "./tasks.js";
+import { TITLES } from "./words.js";
 
-/** What is planned most often: a click writes it. */
+/** Common schedules: a click writes one. */
 const USUAL = [["every 15 minutes", "15m"], ["every hour", "@hourly"], ["daily at 6:00", "0 6 * * *"], ["Monday to Friday at 9:00", "0 9 * * 1-5"], ["the first of each month", "0 6 1 * *"]];
-/** What is kept of a schedule that this form does not show. */
+/** Fields of a schedule that this form keeps without showing them. */
 const KEPT = ["lane", "priority", "tags", "policy", "fairness_key", "weight", "publisher"];
 
 async function load(page) {
@@ -22,7 +23,7 @@ async function load(page) {
   const kind = wanted ?? schedule?.kind ?? "";
   page.title = name ? `Change ${name}` : "New schedule";
   const input = schedule && schedule.kind === kind ? payloadOf(schedule, "input") : undefined;
-  // Nothing is what a schedule gives whose task takes nothing, or has defaults for all.
+  // The input is null if the task takes no arguments, or has defaults for all.
   return { schedule, kind, kinds, task: kinds.includes(kind) ? await readTask(kind, namespace, signal) : null, input: input ?? undefined };
 }
 
@@ -76,7 +77,7 @@ function draw(data, page) {
   const { query, memory, id } = page;
   const choose = ({ target }) => go(to("schedules", id, { ...query, kind: target.value.trim() }));
   return [
-    h("p.trail", h("a", { href: to("schedules", "", { namespace: query.namespace }) }, "Schedules"), schedule && h("a", { href: toSchedule(schedule) }, schedule.name)),
+    h("p.trail", h("a", { href: to("schedules", "", { namespace: query.namespace }) }, TITLES.schedules), schedule && h("a", { href: toSchedule(schedule) }, schedule.name)),
     heading(schedule ? ["Change ", h("bdi", schedule.name)] : "New schedule"),
     schedule?.publisher && h("p.notice", `The code of ${schedule.publisher} sets this schedule, and sets it again when its workers next start. Change it there to keep it.`),
     h("form.start", { onsubmit: (event) => save(event, data, page) },

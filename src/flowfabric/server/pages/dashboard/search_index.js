@@ -1,7 +1,7 @@
-// What the search knows: everything that has a name, and what can be done with it. Runs and tags are too many to be known: the
-// server is asked for them.
+// The search's index: everything that has a name, and its actions. Runs and tags are too many to be known: the
+// server is parts for them.
 
-import { findRuns, findTags, listFlows, listLanes, listSchedules, listWorkers, readCounts, readHistory, readLimits } from "./api.js";
+import { findRuns, findTags, listFlows, listLanes, listSchedules, listWorkers, mayHaveTag, readCounts, readHistory, readLimits } from "./api.js";
 import { aDay } from "./charts.js";
 import { ago, counted, short } from "./format.js";
 import { changeLane } from "./lanes.js";
@@ -10,28 +10,27 @@ import { pause, resume, trigger } from "./schedules.js";
 import { word } from "./states.js";
 import { tasksOf } from "./tasks.js";
 import { chooseColours } from "./theme.js";
+import { PAGES } from "./words.js";
 
 const SHOWN = 12;
 const OF_A_GROUP = 5;
 const RUNS = 6;
 const KEPT_MS = 20_000;
-const PAGES = [["Now", "now", "overview home health"], ["Runs", "runs", "executions jobs list"], ["Workflows", "flows", "graphs workflows"], ["Approvals", "approvals", "people wait signal"], ["Failures", "failures", "errors causes"],
-  ["Schedules", "schedules", "cron"], ["Limits", "limits", "quotas budgets"], ["Queues and workers", "lanes", "queues"], ["Notices", "notices", "webhook alerts"], ["Audit log", "audit", "who changed history security"], ["Start a run", "start", "submit new"]];
 
 let known = { items: [], at: -Infinity };
 
-/** Something that can be found; `address` is where it leads, or what is done. */
+/** An entry of the index; `address` is its target, or its action. */
 const item = (group, text, address, about = "", words = "") => ({ group, text, about, words: `${text} ${about} ${words}`.toLowerCase(), open: typeof address === "function" ? address : () => go(address) });
 
 const FIXED = [
-  ...PAGES.map(([text, name, words]) => item("Pages", text, `#/${name}`, "", words)),
-  item("Pages", "Runs that failed", "#/runs?state=failed", "", "errors"), item("Pages", "Runs that wait", "#/runs?state=waiting"), item("Pages", "Active runs", "#/runs?state=active"),
-  item("Do", "New schedule", "#/schedules?edit=new", "", "create cron"),
-  item("Do", "Dark colours", () => chooseColours("dark"), "", "theme night mode"), item("Do", "Light colours", () => chooseColours("light"), "", "theme day mode"),
-  item("Do", "Colours of the system", () => chooseColours(""), "", "theme auto mode"), item("Do", "Read about the API", () => { location.href = "docs"; }, "", "documentation openapi"),
+  ...Object.entries(PAGES).map(([name, [text, words]]) => item("Pages", text, `#/${name}`, "", words)),
+  item("Pages", "Failed runs", "#/runs?state=failed", "", "errors"), item("Pages", "Waiting runs", "#/runs?state=waiting"), item("Pages", "Running runs", "#/runs?state=active", "", "active"),
+  item("Actions", "New schedule", "#/schedules?edit=new", "", "create cron"),
+  item("Actions", "Dark colours", () => chooseColours("dark"), "", "theme night mode"), item("Actions", "Light colours", () => chooseColours("light"), "", "theme day mode"),
+  item("Actions", "Colours of the system", () => chooseColours(""), "", "theme auto mode"), item("Actions", "Read about the API", () => { location.href = "docs"; }, "", "documentation openapi"),
 ];
 
-/** Read the names of everything that has one; whatever the token does not allow is left out. */
+/** Read all names, except where the token does not allow it. */
 export async function learn() {
   if (performance.now() - known.at < KEPT_MS) return;
   const { signal } = new AbortController();
@@ -51,31 +50,31 @@ export async function learn() {
     ...lanes.map(({ lane }) => item("Queues", lane, to("runs", "", { lane }), "its runs")),
     ...limits.budgets.map(({ budget_id: id }) => item("Limits", id, to("limits", id), "budget")),
     ...limits.quotas.map(({ quota_id: id }) => item("Limits", id, "#/limits", "quota")),
-    ...tasks.map((kind) => item("Do", `Start ${kind}`, to("start", "", { kind }), "", "submit run new")),
-    ...lanes.map(({ lane, state }) => (state === "active" ? item("Do", `Pause queue ${lane}`, () => changeLane(lane, "paused")) : item("Do", `Resume queue ${lane}`, () => changeLane(lane, "active"), state))),
-    ...schedules.flatMap((one) => [item("Do", `Run schedule ${one.name} now`, () => trigger(one)), one.is_paused ? item("Do", `Resume schedule ${one.name}`, () => resume(one)) : item("Do", `Pause schedule ${one.name}`, () => pause(one))]),
+    ...tasks.map((kind) => item("Actions", `Start ${kind}`, to("start", "", { kind }), "", "submit run new")),
+    ...lanes.map(({ lane, state }) => (state === "active" ? item("Actions", `Pause queue ${lane}`, () => changeLane(lane, "paused")) : item("Actions", `Resume queue ${lane}`, () => changeLane(lane, "active"), state))),
+    ...schedules.flatMap((one) => [item("Actions", `Run schedule ${one.name} now`, () => trigger(one)), one.is_paused ? item("Actions", `Resume schedule ${one.name}`, () => resume(one)) : item("Actions", `Pause schedule ${one.name}`, () => pause(one))]),
   ] };
 }
 
 /** How well an item answers: 0 not at all; the beginning of its name is best, then that of a word. */
-function fit({ text, words }, asked) {
+function fit({ text, words }, parts) {
   const name = text.toLowerCase();
   let sum = 0;
-  for (const part of asked) {
+  for (const part of parts) {
     if (!words.includes(part)) return 0;
     sum += name.startsWith(part) ? 5 : new RegExp(`[^a-z0-9]${part.replace(/[^a-z0-9]/g, "\\$&")}`).test(name) ? 3 : name.includes(part) ? 2 : 1;
   }
-  return sum / asked.length + 1 / (1 + name.length);
+  return sum / parts.length + 1 / (1 + name.length);
 }
 
-/** Find what is known by name. */
+/** Find entries by name. */
 export function findKnown(text) {
-  const asked = text.toLowerCase().split(/\s+/).filter(Boolean);
+  const parts = text.toLowerCase().split(/\s+/).filter(Boolean);
   const items = known.items.length ? known.items : FIXED;
-  if (!asked.length) return items.filter(({ group }) => group === "Pages").slice(0, PAGES.length);
+  if (!parts.length) return items.filter(({ group }) => group === "Pages").slice(0, Object.keys(PAGES).length);
   const counts = new Map();
   const isRoom = ({ group }) => counts.set(group, (counts.get(group) ?? 0) + 1).get(group) <= OF_A_GROUP;
-  const found = items.map((one) => ({ one, score: fit(one, asked) })).filter(({ score }) => score).sort((a, b) => b.score - a.score).map(({ one }) => one).filter(isRoom).slice(0, SHOWN);
+  const found = items.map((one) => ({ one, score: fit(one, parts) })).filter(({ score }) => score).sort((a, b) => b.score - a.score).map(({ one }) => one).filter(isRoom).slice(0, SHOWN);
   const order = [...new Set(found.map(({ group }) => group))];
   return found.sort((a, b) => order.indexOf(a.group) - order.indexOf(b.group));
 }
@@ -85,13 +84,27 @@ const TAG = /^[a-z][\w-]*\.[\w.-]+=/i;
 export const idIn = (text) =>
   (!TAG.test(text.trim()) && /(?:^|[^0-9a-z])([0-9a-f]{2,8}(-[0-9a-f-]*)?)(?![0-9a-z])/.exec(text.toLowerCase().replace(/\{fp:\d+\}:/, ""))?.[1]) || "";
 
+/** Tags with exactly this value. The server returns a few that begin with it, and on Valkey only from the latest runs. */
+async function exactTags(text, found, signal) {
+  const guesses = TAG.test(text) ? [text] : found.length < OF_A_GROUP ? [] : found.map(({ tag }) => `${tag.split("=")[0]}=${text}`);
+  const missing = [...new Set(guesses)].filter((guess) => !found.some(({ tag }) => tag === guess));
+  const exists = await Promise.all(missing.map((tag) => mayHaveTag(tag, signal).catch(() => false)));
+  return missing.filter((_, index) => exists[index]);
+}
+
 /** Ask the server for runs by the beginning of their id, and for tags: `{ runs, tags }`. */
-export async function findAsked(text, signal) {
+export async function findOnServer(text, signal) {
   const prefix = idIn(text);
   const none = () => [];
   const [runs, tags] = await Promise.all([prefix ? findRuns(prefix, RUNS, signal).catch(none) : [], text.trim().length > 1 ? findTags(text.trim(), OF_A_GROUP, signal).catch(none) : []]);
+  const entry = (tag, about) => item("Tags", tag, to("runs", "", { tag }), about);
+  const isExact = ({ tag }) => Number(tag === text.trim() || tag.endsWith(`=${text.trim()}`));
+  const listed = tags.filter(({ tag }) => !tag.startsWith(`${UNDOES}=`)).sort((one, other) => isExact(other) - isExact(one));
   return {
     runs: runs.map((run) => ({ group: "Runs", text: run.kind, about: `${word(run.public_state).toLowerCase()}, ${ago(run.created_at_ms)}`, id: short(run.execution_id), state: run.public_state, open: () => go(toRun(run)) })),
-    tags: tags.filter(({ tag }) => !tag.startsWith(`${UNDOES}=`)).map(({ tag, count, created_at_ms: at }) => item("Tags", tag, to("runs", "", { tag }), `${counted(count, "run")}, the latest ${ago(at)}`)),
+    tags: [
+      ...(await exactTags(text.trim(), listed, signal)).map((tag) => entry(tag, "its runs")),
+      ...listed.map(({ tag, count, created_at_ms: at }) => entry(tag, `${counted(count, "run")}, the latest ${ago(at)}`)),
+    ],
   };
 }

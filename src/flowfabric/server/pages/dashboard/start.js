@@ -1,4 +1,4 @@
-// Starting a run from a form: what the task takes, filled with what its latest run got, or the one to run again.
+// Starting a run from a form: the task's arguments, filled from its latest run, or from the one to run again.
 
 import { listRuns, listWorkers, readInput, readTask, startRun } from "./api.js";
 import { now } from "./clock.js";
@@ -7,16 +7,18 @@ import { inputFields, inputFrom, problemOf } from "./form.js";
 import { payloadOf, randomKey, short } from "./format.js";
 import { choice, empty, heading, locked, tagList } from "./parts.js";
 import { go, to } from "./route.js";
+import { tagsFor } from "./shown.js";
 import { readAbouts, tasksOf } from "./tasks.js";
+import { TITLES } from "./words.js";
 
 const WHEN = [[0, "Now"], [300, "In 5 minutes"], [3600, "In an hour"], [86400, "Tomorrow at this time"]];
 
 async function load({ query, signal, memory }) {
   const { from, namespace } = query;
-  const [workers, given] = await Promise.all([listWorkers(namespace, signal), from && readInput(from, signal)]);
-  const kind = query.kind ?? given?.kind ?? "";
-  const latest = kind && !given ? (await listRuns({ kind, namespace }, 1, signal)).runs[0] : null;
-  const example = given || (latest && (await readInput(latest.execution_id, signal)));
+  const [workers, original] = await Promise.all([listWorkers(namespace, signal), from && readInput(from, signal)]);
+  const kind = query.kind ?? original?.kind ?? "";
+  const latest = kind && !original ? (await listRuns({ kind, namespace }, 1, signal)).runs[0] : null;
+  const example = original || (latest && (await readInput(latest.execution_id, signal)));
   const kinds = tasksOf(workers);
   return {
     kind, kinds,
@@ -26,7 +28,7 @@ async function load({ query, signal, memory }) {
     source: from ?? latest?.execution_id,
     // A worker that names no tasks takes any.
     isRun: kinds.includes(kind) || workers.some((worker) => worker.alive && !worker.kinds.length),
-    tags: given?.tags ?? {},
+    tags: tagsFor(null, null, original?.tags ?? {}),
   };
 }
 
@@ -34,15 +36,16 @@ async function send(event, data, page) {
   event.preventDefault();
   const { elements } = event.target;
   const { memory, query } = page;
-  // Whoever has just typed another task gets its fields first.
+  // A newly typed task gets its fields first.
   if (elements.kind.value.trim() !== data.kind) return;
   const delay = Number(elements.delay.value);
   try {
+    const input = inputFrom(event.target);
     const made = await startRun({
       kind: data.kind,
       namespace: query.namespace,
-      input: inputFrom(event.target),
-      tags: data.tags,
+      input,
+      tags: tagsFor(data.task, input, data.tags),
       creator: "dashboard",
       // A second click is the same run: the key stays until the server has refused it.
       idempotency_key: (memory.key ??= randomKey()),
@@ -76,7 +79,7 @@ function draw(data, page) {
   const choose = (event) => go(to("start", "", { kind: event.target.value.trim(), namespace }));
   const isEditable = !(data.input instanceof Blob);
   return [
-    heading(from ? "Edit and run again" : "Start a run",
+    heading(from ? "Edit and run again" : TITLES.start,
       data.source && ["Filled with the input of ", h("a", { href: to("runs", data.source) }, short(data.source)), from ? ", which stays as it is." : ", the latest run."]),
     h("form.start", { onsubmit: (event) => send(event, data, page) },
       h("div.field", h("label", { for: "kind" }, "Task"),
@@ -87,4 +90,4 @@ function draw(data, page) {
   ];
 }
 
-export default { title: "Start a run", load, draw };
+export default { title: TITLES.start, load, draw };

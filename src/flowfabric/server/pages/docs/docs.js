@@ -172,7 +172,8 @@ function search() {
     section.hidden = found === 0;
     any ||= found > 0;
   }
-  byId("top").hidden = words.length > 0;
+  // The title stays: it is the only heading of the first level.
+  for (const part of byId("top").querySelectorAll(":scope > :not(h1)")) part.hidden = words.length > 0;
   byId("nothing").hidden = any;
 }
 
