@@ -6,7 +6,9 @@ The rule:
    that the handler set beside one. Events that are stored together share a turn. Between two turns the handler runs
    until it blocks.
 2. **A decision is stored before its consequences.** A result is stored before the handler gets it. Expired timers,
-   caught failures and cancelled steps are stored before the next step, wait or call begins.
+   caught failures and cancelled steps are stored before the next step, wait or call begins. One exception: a
+   handler that does nothing else gets a stored signal or the end of a sleep at once, because a new start would get the
+   same. Its entry is stored meanwhile, before any later one.
 3. **A new start repeats the stored turns in their order.** Then come the answers and ends of waits that arrived in the
    meantime, oldest first. New steps and timers that had not expired come last.
 4. **A stored event that the handler does not request is skipped.** Concurrent branches get three times their former

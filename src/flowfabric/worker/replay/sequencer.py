@@ -178,6 +178,13 @@ class Sequencer:
         return stored
 
     @property
+    def is_quiet(self) -> bool:
+        """Whether no other event can race with the handler's current one."""
+        is_single = self._is_sequential or self._run.own_task is None
+        is_alone = self._under_way() == 1 and not self.has_timers and not self._expired
+        return is_single and is_alone and not self._has_work
+
+    @property
     def has_unstored_timers(self) -> bool:
         """Whether timers have fired that are not stored yet, or are being stored."""
         return bool(self._expired)
