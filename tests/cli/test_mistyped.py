@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from flowfabric.cli.fitting import misfit
-from tests.cli.running import TIMEOUT_S, Dev, answer, flowfabric
+from tests.cli.running import APP, TIMEOUT_S, Dev, answer, dev, flowfabric
 
 
 @pytest.mark.parametrize("verb", ["pause", "resume", "drain", "disable"])
@@ -55,6 +56,18 @@ def test_an_input_that_does_not_fit_is_not_submitted(running: Dev) -> None:
         timed = flowfabric("schedule", "set", "greet", "@yearly", "--input", given, cwd=running.folder)
         assert (timed.returncode, says in timed.stderr) == (2, True), timed.stderr
     assert flowfabric("submit", "greet", "--unchecked", cwd=running.folder).returncode == 0
+
+
+def test_shown_arguments_become_tags_unless_there_is_a_key(tmp_path: Path) -> None:
+    """A submit by name is found by the arguments that its task shows; one with a key stays safe to repeat."""
+    app = APP.replace("retries=2,", 'show=["name"], retries=2,')
+    with dev(tmp_path, app=app):
+        submit = ("submit", "greet", "--input", '{"name": "Ada"}')
+        plain = answer(*submit, cwd=tmp_path)
+        keyed = answer(*submit, "--key", "k", "--unchecked", cwd=tmp_path)
+        assert answer(*submit, "--key", "k", cwd=tmp_path)["execution_id"] == keyed["execution_id"]
+        found = answer("list", "--tag", "input.name=Ada", cwd=tmp_path)["executions"]
+        assert [run["execution_id"] for run in found] == [plain["execution_id"]]
 
 
 @pytest.mark.parametrize(

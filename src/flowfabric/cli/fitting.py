@@ -33,20 +33,24 @@ _KINDS: Final[Mapping[str, tuple[type, ...]]] = {
 }
 
 
-async def check_fits(client: Client, namespace: str, kind: str, payload: Payload, option: str) -> None:
-    """Refuse an input that the task does not take, as far as that is published.
+async def check_fits(
+    client: Client, namespace: str, kind: str, payload: Payload, option: str
+) -> dict[str, str]:
+    """Refuse an input that the task does not take, as far as that is published; return the tags of shown arguments.
 
     Raises: `Misuse` naming the argument.
     """
+    from flowfabric.client.submitting import SHOW_KEYWORD, argument_tags
+
     if payload.content_type != JSON_CONTENT_TYPE:
-        return
+        return {}
     command = TaskRead(namespace=ids.Namespace(namespace), kind=ids.Kind(kind))
     try:
         task = await client.stores.worker.read_task(command)
     except Refused:  # the task is unpublished, or hidden from this token
-        return
+        return {}
     if not task.input_schema:
-        return
+        return {}
     schema: dict[str, Any] = msgspec.json.decode(task.input_schema)
     value = msgspec.json.decode(payload.data)
     wrong = misfit({} if value is None else value, schema, schema.get("$defs", {}), "")
@@ -55,6 +59,8 @@ async def check_fits(client: Client, namespace: str, kind: str, payload: Payload
             f"{option} does not fit {kind}: {wrong}",
             next=f"`flowfabric submit --help-task {kind}` shows what it takes; --unchecked is for a version to come",
         )
+    arguments = cast("dict[str, object]", value) if isinstance(value, dict) else {}
+    return argument_tags(schema.get(SHOW_KEYWORD, ()), arguments)
 
 
 def misfit(value: Any, schema: dict[str, Any], types: dict[str, Any], where: str) -> str | None:

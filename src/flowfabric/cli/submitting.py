@@ -109,7 +109,9 @@ async def submit(  # noqa: PLR0913, PLR0917 -- options, each given by name on th
     labels = read_pairs(tags or [], "--tag")
     client = await session.client(creates=True)
     if not unchecked:
-        await check_fits(client, namespace, kind, payload, "--input")
+        shown = await check_fits(client, namespace, kind, payload, "--input")
+        # These tags depend on the workers of the moment, and a repeat under a key must have the same content.
+        labels = shown | labels if key is None else labels
     command = ExecutionCreate(
         namespace=ids.Namespace(namespace),
         lane=None if lane is None else ids.Lane(lane),
