@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from itertools import count
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
-from flowfabric.backends.composed.limits import admission, admissions, implied
+from flowfabric.backends.composed.limits import admission, admissions, implied, lines
 from flowfabric.backends.deciding import Asked
 from flowfabric.contract import limits
 from flowfabric.contract.errors import FlowFabricError, OutcomeUnknown, Refused, Unavailable
@@ -147,6 +148,37 @@ async def test_replies_are_lost(world: World) -> None:
             assert (await world.budget.describe(budget_id="b")).reserved == {"tokens": 0}
             lost |= process.left < 0
         at += 1
+    assert at > 5
+
+
+@pytest.mark.parametrize("is_carried_out", [False, True])
+async def test_lines_outlast_a_lost_call(
+    world: World, monkeypatch: pytest.MonkeyPatch, is_carried_out: bool
+) -> None:
+    """Whichever call fails while a run joins a line and is called from it, it starts long before its delay ends."""
+    monkeypatch.setattr(lines, "RETRIED_AFTER_S", 0.0)
+    limited: dict[str, Any] = {
+        "policy": policy(quota=KindQuota(max_running=1, per="who")),
+        "input": payload("{}"),
+    }
+    for at in count():
+        first = await world.leased(**limited)
+        waits = await world.create(**limited)
+        process = Lossy(world.backend, at, is_carried_out=is_carried_out)
+        with suppress(FlowFabricError):
+            await process.lease.claim(claiming())
+        with suppress(FlowFabricError):
+            await process.execution.complete(command("execution.complete", first))
+        await process.decided.admissions.close()
+        await world.execution.complete(first)
+        for _ in range(3):
+            if leases := await world.claim():
+                break
+            await world.advance(TTL_MS)
+        assert [lease.execution_id for lease in leases] == [waits], at
+        await world.execution.complete(leases[0])
+        if process.left >= 0:
+            break
     assert at > 5
 
 

@@ -12,6 +12,7 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import compress
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -87,6 +88,7 @@ class Admission:
         self._name: Final = name
         self._admitted: Final = admitted
         self._with_implied: Final = with_implied
+        self._spawn: Final = spawn
         self.book: Final = SharedBook(decided, name, self._observe)
         self.implied: Final = ImpliedLimits(self.book)
         self._gates: Final = Gates(self.book, self.implied, self.refresh)
@@ -253,11 +255,16 @@ class Admission:
             count_held(denial.held)
             if denial.held:
                 self._gates.close(lease, runs[lease.execution_id], denial)
-        waits = await asyncio.gather(*(deny(self._decided, lease, denial) for lease, denial in denied))
-        delayed = (each for each, is_waiting in zip(denied, waits, strict=True) if is_waiting)
+        denying = (deny(self._decided, lease, denial) for lease, denial in denied)
+        waits = await asyncio.gather(*denying, return_exceptions=True)
+        # After an error a run may be delayed all the same, so it joins, too.
+        delayed = compress(denied, waits)
         await self._lines.join(
             [(runs[lease.execution_id], denial) for lease, denial in delayed if denial.line]
         )
+        for error in waits:
+            if isinstance(error, BaseException):
+                raise error
         return admitted
 
     def _note_admitted(self, pending: _Pending, denials: Denials) -> tuple[Lease, ...]:
@@ -293,6 +300,13 @@ class Admission:
             is_draining = self._streak >= DRAIN_AFTER and time.monotonic() < self._streak_ends_at
             may_wait = is_draining and not self._lines.joined
         self.book.release(run, may_wait=may_wait)
+
+    def close(self) -> None:
+        """Finish queued releases and lines in the background."""
+        self._lines.close()
+        if self.book.has_releases:
+            self.book.flush()
+            self._spawn(self.book.settled())
 
 
 async def _is_all_admitted(pending: _Pending) -> bool:

@@ -68,7 +68,7 @@ class Admissions:
             self._decided, book, self._admitted, self._with_implied, self._spawn
         )
         if len(self._by_book) > BOOKS_MAX:
-            self._finish_releases(self._by_book.popitem(last=False)[1])
+            self._by_book.popitem(last=False)[1].close()
         return found
 
     def needs_of(self, execution_id: ExecutionId) -> tuple[Need, ...]:
@@ -125,19 +125,14 @@ class Admissions:
         task.add_done_callback(self._background.discard)
         return task
 
-    def _finish_releases(self, admission: Admission) -> None:
-        if admission.book.has_releases:
-            admission.book.flush()
-            self.beside(admission.book.settled())
-
     async def close(self) -> None:
         """Wait a while for all releases; shares that are left come back with the timers."""
-        for admission in self._by_book.values():
-            self._finish_releases(admission)
         until = time.monotonic() + CLOSED_WITHIN_S
-        # A release may call runs from a line.
-        while self._background and (left_s := until - time.monotonic()) > 0:
-            await asyncio.wait(self._background, timeout=left_s)
+        for _ in range(2):  # a release may call runs from a line, and a call that fails is repeated once
+            for admission in self._by_book.values():
+                admission.close()
+            while self._background and (left_s := until - time.monotonic()) > 0:
+                await asyncio.wait(self._background, timeout=left_s)
 
     async def check(self, book: ExecutionId) -> None:
         """Take back the shares of runs whose leases are over."""

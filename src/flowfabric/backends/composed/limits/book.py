@@ -168,6 +168,8 @@ class SharedBook:
         self._timer: asyncio.TimerHandle | None = None
         self._uncalled: Sequence[str] = ()
         """Standings whose lines have more runs to call."""
+        self._calls: tuple[Call, ...] = ()
+        """The calls of the latest decision, committed or not."""
         self._swept_at = float("-inf")
 
     async def decide(self, rule: Rule, wants: Iterable[Wanted] = (), *, creates: bool = True) -> Any:
@@ -227,11 +229,14 @@ class SharedBook:
             self._batch, self._serving = [], None
 
     async def _answer(self, batch: list[Request | Release]) -> None:
+        self._calls = ()
         try:
             reply = await self._commit(batch)
         except Exception as error:
             for request in _requests(batch):
                 request.resolve(own_copy(error))
+            if isinstance(error, OutcomeUnknown):
+                self._observe({}, self._calls)  # a run that is woken in vain joins its line again
             return
         self._uncalled = reply.uncalled
         for request, outcome in zip(_requests(batch), reply.outcomes, strict=True):
@@ -246,10 +251,11 @@ class SharedBook:
         def decide(loaded: Loaded, now_ms: int) -> Decision[Any]:
             book = Book(loaded, now_ms, wants)
             try:
-                decision = book.decision(_apply(book, batch, uncalled))
+                reply = _apply(book, batch, uncalled)
             except NotLoaded as missing:
                 wants.update(missing.wants)
                 return Decision(more_wants=missing.wants)
+            decision, self._calls = book.decision(reply), reply.calls
             self._loading.note(decision)
             return decision
 

@@ -1,6 +1,7 @@
 """Lines of one namespace: denied runs join them, and called runs are woken. `rules/limit_lines.py` has the order.
 
 What must stay true: a run joins a line only after it was delayed, so a called run either waits or has left for good.
+Joins and wakes that fail are repeated; only the death of this process leaves a run to the end of its delay.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from flowfabric.rules.limit_book import Book, wants_of_standings
 
 CALLED_WITHIN_S: Final = 1.0
 """How long a claim waits for runs that are being woken."""
+RETRIED_AFTER_S: Final = 1.0
 
 Spawn = Callable[[Coroutine[None, None, None]], asyncio.Task[None]]
 
@@ -33,6 +35,10 @@ class Lines:
         self._book: Final = book
         self._spawn: Final = spawn
         self._calling: Final[set[asyncio.Task[None]]] = set()
+        self._unjoined: list[tuple[Admit, Denial]] = []
+        self._unwoken: list[limit_lines.Call] = []
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_closed = False
         self.joined = 0
         """How many runs this process has put into lines."""
 
@@ -45,7 +51,7 @@ class Lines:
             await asyncio.wait(self._calling, timeout=left_s)
 
     async def join(self, denied: Sequence[tuple[Admit, Denial]]) -> None:
-        """Put delayed runs into their lines. If that fails, they wake when their delay ends."""
+        """Put delayed runs into their lines."""
         if not denied:
             return
         self.joined += len(denied)
@@ -58,8 +64,11 @@ class Lines:
                 waiter = Waiter(run.execution_id, denial.again_at_ms, run.estimate, run.is_new)
                 limit_lines.join(book, denial.line, run.line, waiter)
 
-        with suppress(FlowFabricError):
+        try:
             await self._book.decide(join, wants_of_standings(keys))
+        except FlowFabricError:
+            self._unjoined += denied
+            self._retry_later()
 
     def call(self, calls: Sequence[limit_lines.Call]) -> None:
         """Wake called runs in the background."""
@@ -83,4 +92,24 @@ class Lines:
         except ExecutionNotFound:
             return False
         except FlowFabricError:
+            self._unwoken.append(call)
+            self._retry_later()
             return True
+
+    def _retry_later(self) -> None:
+        if self._timer is None and not self._is_closed:
+            self._timer = asyncio.get_running_loop().call_later(RETRIED_AFTER_S, self._retry)
+
+    def _retry(self) -> None:
+        unjoined, unwoken = self._unjoined, self._unwoken
+        self._timer, self._unjoined, self._unwoken = None, [], []
+        self._spawn(self.join(unjoined))
+        self.call(unwoken)
+
+    def close(self) -> None:
+        """Try failed joins and wakes now, and set no more timers."""
+        self._is_closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._unjoined or self._unwoken:
+            self._retry()
