@@ -8,18 +8,21 @@ from typing import Any
 
 import pytest
 
-from flowfabric import backends
+from flowfabric import App, Context, backends
 from flowfabric.backends.clock import ManualClock
 from flowfabric.backends.pending_changes import Change
 from flowfabric.contract.backend import Backend
 from flowfabric.contract.execution import ExecutionComplete
 from flowfabric.contract.flow import FlowCall
-from flowfabric.contract.lease import Lease, LeaseRenew
+from flowfabric.contract.lease import Lease, LeaseClaim, LeaseRenew, LeasesClaimed
+from flowfabric.contract.states import PublicState
 from flowfabric.contract.step import StepDone, StepList, StepsStore
+from flowfabric.worker import Worker
 from tests.backends.working import claim, create
 from tests.conformance.conftest import FEW, NATIVE_STORES, emptied
 from tests.conformance.flow.building import member
 from tests.conformance.world import START_MS
+from tests.worker.rig import Rig
 
 TEN = [str(number) for number in range(10)]
 
@@ -118,3 +121,35 @@ async def test_a_read_without_the_journal_is_no_empty_journal(counted: Counted, 
     await backend.step.store(StepsStore(**_held(lease), steps=(StepDone(name="b"),)))
     journal = await backend.step.list(StepList(execution_id=lease.execution_id))
     assert [(step.name, step.number) for step in journal.steps] == [("a", 1), ("b", 2)]
+
+
+async def test_a_run_goes_on_two_commits_after_its_signal(
+    counted: Counted, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The signal is one commit and the claim another; on Postgres each is a flush. The answer's entry comes later."""
+    backend, app = counted.backend, App("waits")
+    take, commits = backend.lease.claim, 0
+    went_on: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+
+    async def counted_claim(command: LeaseClaim) -> LeasesClaimed:
+        nonlocal commits
+        claimed = await take(command)
+        commits += bool(claimed.leases)
+        return claimed
+
+    @app.task
+    async def waits(ctx: Context) -> None:
+        await ctx.wait_for_signal("go")
+        went_on.set_result(commits + sum(kind == "commit" for kind, _ in counted.trips()))
+
+    monkeypatch.setattr(backend.lease, "claim", counted_claim)
+    rig = Rig(backend)
+    async with Worker(backend, app):
+        run = await rig.submit(waits)
+        await rig.until_state(run, PublicState.SUSPENDED)
+        commits = 0
+        counted.trips()
+        await rig.answer(run, "go")
+        await rig.result(run)
+    assert went_on.result() == 2
+    assert [each for each in counted.trips() if each[0] == "commit"] == [("commit", 1)]
