@@ -135,6 +135,45 @@ async def test_an_answer_that_was_never_stored_comes_again(rig: Rig, gate: Gate)
 
 
 @app.task
+async def then_waits(ctx: Context) -> None:
+    seen.append((await ctx.wait_for_signal("wait")).value)
+    await ctx.wait_for_signal("later")
+
+
+@app.task
+async def then_calls(ctx: Context) -> None:
+    seen.append((await ctx.wait_for_signal("wait")).value)
+    await ctx.call(only_waits)
+
+
+@pytest.mark.parametrize(
+    ("task", "concept", "verb"),
+    [(then_waits, "suspension", "create_waitpoint"), (then_calls, "flow", "call")],
+)
+async def test_a_later_wait_or_call_begins_after_the_answer_is_stored(
+    rig: Rig, gate: Gate, monkeypatch: pytest.MonkeyPatch, task: AnyTask, concept: str, verb: str
+) -> None:
+    """Reruns from a step and undoing rely on this order."""
+    store, journals = getattr(rig.stores, concept), []
+    begin = getattr(store, verb)
+
+    async def noting(command: Any) -> Any:
+        was_open = gate.opened.is_set()
+        journals.append((was_open, await _journal(rig, command.execution_id)))
+        return await begin(command)
+
+    async with Worker(rig.stores, app):
+        run = await rig.submit(task)
+        await rig.until_state(run, PublicState.SUSPENDED)
+        monkeypatch.setattr(store, verb, noting)
+        await rig.answer(run, "wait", b"1")
+        await until(lambda: seen == [1])
+        gate.opened.set()
+        await until(lambda: bool(journals))
+    assert journals[0] == (True, [("wait", 1)])
+
+
+@app.task
 async def times_out(ctx: Context) -> None:
     try:
         await ctx.wait_for_signal("wait", timeout="50ms")
