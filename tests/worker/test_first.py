@@ -303,3 +303,16 @@ async def test_a_choice_by_asyncio_that_cannot_be_repeated_is_in_the_log(ff: Lab
     await outcome(run)
     assert "'a' came before 'b' at an earlier start, and after it now" in (await log_of(ff, run))[0]
     assert called == {"a": 1, "b": 1}
+
+
+async def test_a_limit_that_is_over_at_a_later_start_cuts_no_stored_step(ff: Lab) -> None:
+    """The limit follows from a deadline, so it cancels at once an hour later. The task has got both results before."""
+    deadline_ms = ff.clock.now_ms() + 60_000
+
+    async def body(ctx: Context) -> Any:
+        await asyncio.gather(ctx.step("a", work, "a", 1), ctx.step("b", work, "b", 1))
+        async with asyncio.timeout((deadline_ms - ff.clock.now_ms()) / 1_000):
+            return [await ctx.step(name, work, name, 1) for name in "cd"]
+
+    assert await outcome(await start(ff, body)) == ["c", "d"]
+    assert called == dict.fromkeys("abcd", 1)
