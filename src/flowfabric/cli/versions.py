@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+import asyncio
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -12,6 +13,8 @@ from flowfabric.contract.errors import Refused
 if TYPE_CHECKING:
     from flowfabric.contract.backend import Stores
     from flowfabric.contract.versions import VersionInfo
+
+SETTLES_S: Final = 1.5
 
 NamespaceName = Annotated[str, typer.Option("--namespace", metavar="NAME", help="The tenant.")]
 Retire = Annotated[
@@ -62,6 +65,10 @@ async def versions(
                 next="`flowfabric versions` shows the versions",
             )
         await stores.worker.retire_version(VersionRetire(version=retire, namespace=Namespace(namespace)))
+        found = await _count(stores, namespace)
+    if any(_verdict(each, found) == "yes" for each in found):
+        # Claims follow a retirement within a second, and a run that a claim is moving counts for the claimer.
+        await asyncio.sleep(SETTLES_S)
         found = await _count(stores, namespace)
     verdicts = [_verdict(each, found) for each in found]
     if session.as_json:
@@ -115,6 +122,8 @@ def _verdict(version: VersionInfo, found: list[VersionInfo]) -> str:
         return "it is stopped: its runs go on with another version"
     if not any(each.workers and not each.retired and each is not version for each in found):
         return "no: no other version begins runs"
+    if version.sole_tasks:
+        return f"no: only it takes {', '.join(version.sole_tasks)}"
     if not version.retired:
         return f"after --retire {version.version}, once its runs have ended"
     return "when its runs have ended" if version.runs else "yes"

@@ -64,6 +64,8 @@ class VersionInfo(msgspec.Struct, frozen=True, kw_only=True):
     """Unfinished runs on this page that it ran last."""
     running: int
     """How many of these are running now."""
+    sole_tasks: tuple[str, ...] = ()
+    """Its tasks that no unretired worker of another version takes; `*` stands for any task."""
 
 
 class VersionPage(msgspec.Struct, frozen=True, kw_only=True):

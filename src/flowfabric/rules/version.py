@@ -19,6 +19,7 @@ from flowfabric.contract.execution import ExecutionDefinition
 from flowfabric.contract.ids import ExecutionId, WorkerInstance
 from flowfabric.contract.lease import CALLER_GONE, Lease, LeaseEvent
 from flowfabric.contract.payloads import Fence
+from flowfabric.contract.relations import UNDOES_TAG
 from flowfabric.contract.states import AttemptType, LeaseEventName
 from flowfabric.contract.tracks import Served
 from flowfabric.contract.versions import OTHER_CODE, OTHER_INPUT, TURNED_BACK, VersionRetire, version_of
@@ -28,6 +29,8 @@ from flowfabric.rules.carrying import hide
 from flowfabric.rules.decision import Decision, Loaded
 from flowfabric.rules.view import View
 
+RECOVERY_MS: Final = 10_000
+"""After an outage, live workers register again within this time."""
 RETIRED_KEY: Final[DocumentKey] = (DocumentKind.NAMED, "retired")
 _RETIRED: Final = msgspec.msgpack.Decoder(tuple[str, ...])
 _BEFORE_TRACK: Final = ",,"
@@ -64,12 +67,39 @@ def takes_runs(worker: WorkerInfo) -> bool:
     return worker.alive and not worker.draining
 
 
-def fleet_of(workers: Iterable[WorkerInfo], retired: tuple[str, ...] = ()) -> Fleet:
+def is_recovering(workers: Sequence[WorkerInfo], claimer: str, now_ms: int) -> bool:
+    """Say whether the store may just have had an outage: no worker has been alive for long, and the claimer is known.
+
+    A lapsed heartbeat proves nothing then.
+    """
+    is_known = any(version_of(worker.worker_instance) == claimer for worker in workers)
+    return is_known and all(
+        now_ms - worker.registered_at_ms < RECOVERY_MS for worker in workers if worker.alive
+    )
+
+
+def sole_tasks(fleet: Fleet, version: str) -> tuple[str, ...]:
+    """Name the tasks of a version that no unretired worker of another version takes in the same queue; `*` is any."""
+    others = [served for each, served in fleet.serving if each != version and each not in fleet.retired]
+    found = {
+        kind
+        for each, served in fleet.serving
+        if each == version
+        for lane in served.lanes
+        for kind in served.kinds or ("*",)
+        if not any(other.has(lane, kind, ()) for other in others)
+    }
+    return tuple(sorted(found))
+
+
+def fleet_of(
+    workers: Iterable[WorkerInfo], retired: tuple[str, ...] = (), *, counts_lapsed: bool = False
+) -> Fleet:
     """Group the registry by version."""
     serving = frozenset(
         (version_of(worker.worker_instance), Served(worker.lanes, worker.kinds, worker.capabilities))
         for worker in workers
-        if takes_runs(worker)
+        if takes_runs(worker) or (counts_lapsed and not worker.draining)
     )
     return Fleet(serving, retired)
 
@@ -79,12 +109,21 @@ def is_new(lease: Lease) -> bool:
     return lease.attempt_type in (AttemptType.INITIAL, AttemptType.REPLAY) and not lease.resumed
 
 
+def undone_run(lease: Lease) -> ExecutionId | None:
+    """Return the run that a new run undoes. It replays that run's code, so it begins with that run's version."""
+    origin = lease.tags.get(UNDOES_TAG, "") if is_new(lease) else ""
+    return ExecutionId(origin) if origin else None
+
+
 def last_runner(events: Sequence[LeaseEvent], lease: Lease) -> WorkerInstance | None:
     """Return the worker that ran the run before this lease. A worker that only handed it back does not count."""
     unused = {
         event.lease_epoch
         for event in events
-        if event.actor in (OTHER_CODE, OTHER_INPUT) or event.reason == CALLER_GONE
+        if event.actor in (OTHER_CODE, OTHER_INPUT)
+        or event.reason == CALLER_GONE
+        # A lease that a limit turned back has passed `place`, unless its worker has no version.
+        or (event.reason == undo_claim.REASON and version_of(event.worker_instance) is None)
     }
     for event in reversed(events):
         if event.name is LeaseEventName.REPLAY_INITIATED:

@@ -7,12 +7,14 @@ from typing import Any
 
 import pytest
 
+from flowfabric.backends import losses
 from flowfabric.backends.composed import versions
 from flowfabric.contract import limits
-from flowfabric.contract.errors import RouteLimitExceeded
+from flowfabric.contract.errors import RouteLimitExceeded, Unavailable
 from flowfabric.contract.lease import CALLER_GONE
 from flowfabric.contract.limit import KindQuota
 from flowfabric.contract.versions import OTHER_CODE, OTHER_INPUT
+from flowfabric.rules.version import RECOVERY_MS
 from tests.conformance.versioned import (
     LIVENESS_MS,
     begun,
@@ -204,18 +206,50 @@ async def test_a_repeated_claim_and_racers(world: World) -> None:
         assert sorted(got + await claimed(world, version)) == sorted(runs[version])
 
 
-async def test_a_queue_without_room_for_a_track(local: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The run is delayed for a moment instead, and stays with its version."""
+@pytest.mark.parametrize(
+    "error", [RouteLimitExceeded(lane="default"), Unavailable("away")], ids=["full", "away"]
+)
+async def test_a_run_that_cannot_be_moved(
+    local: World, error: Exception, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The run is delayed for a moment instead, and stays with its version however often that happens."""
 
-    async def full(*_: object) -> bool:
-        raise RouteLimitExceeded(lane="default")
+    async def fail(*_: object) -> bool:
+        raise error
 
     await start(local, "1", "2")
     run = await begun(local, "1")
-    monkeypatch.setattr(versions.Versions, "_reroute", property(lambda _: full), raising=False)
-    assert await claimed(local, "2") == []
-    await local.advance(limits.VERSION_AGAIN_MS)
+    monkeypatch.setattr(versions.Versions, "_reroute", property(lambda _: fail), raising=False)
+    monkeypatch.setattr(losses, "_LEASES_READ", 2)
+    for _ in range(5):
+        assert await claimed(local, "2") == []
+        await local.advance(limits.VERSION_AGAIN_MS)
     assert await claimed(local, "1") == [run]
+
+
+async def test_an_outage_of_the_store_ends_no_version(world: World) -> None:
+    """When all heartbeats have lapsed, the other version has a moment to come back."""
+    await start(world, "1", "2")
+    run = await begun(world, "1")
+    await world.advance(LIVENESS_MS + 1)
+    assert await claimed(world, "2") == []
+    await start(world, "2")
+    await world.advance(RECOVERY_MS - 1)
+    assert await claimed(world, "2") == []
+    await world.advance(1)
+    assert await claimed(world, "2") == [run]
+
+
+async def test_a_lease_that_a_limit_denied_changes_no_version(world: World) -> None:
+    """The worker without a version never saw the run."""
+    await start(world, "1", "2")
+    limited = policy(quota=KindQuota(max_running=1))
+    await begun(world, "1", policy=limited)
+    await world.create(policy=limited, priority=5_000)
+    (holder,) = await claim(world, "2", max_tasks=1)
+    assert await world.claim() == ()
+    await world.execution.complete(holder)
+    assert await claimed(world, "2", wait_ms=300) == []
 
 
 async def test_a_caller_that_goes_away_during_the_check(

@@ -31,7 +31,7 @@ async def test_workers_and_runs_are_counted(world: World) -> None:
     await world.worker.retire_version(version="3")
     assert (await world.worker.list_versions()).versions == (
         VersionInfo(version="1", workers=0, retired=False, runs=2, running=0),
-        VersionInfo(version="2", workers=2, retired=False, runs=1, running=1),
+        VersionInfo(version="2", workers=2, retired=False, runs=1, running=1, sole_tasks=("*",)),
         VersionInfo(version="3", workers=1, retired=True, runs=0, running=0),
     )
     assert (await world.worker.list_versions(namespace="other")).versions == ()
@@ -48,3 +48,13 @@ async def test_pages_add_up(world: World) -> None:
 async def test_a_foreign_cursor_is_refused(world: World) -> None:
     """A cursor comes from the page before."""
     await world.refused(InvalidInput, world.worker.list_versions(cursor="no cursor"))
+
+
+async def test_tasks_that_only_one_version_takes(world: World) -> None:
+    """Another app, another queue and a retired version replace nothing."""
+    await start(world, "1", kinds=("order", "refund", "ship"))
+    await start(world, "2", kinds=("order", "send"))
+    await start(world, "3", kinds=("refund",), lanes=("other",))
+    await start(world, "4", kinds=("ship",))
+    await world.worker.retire_version(version="4")
+    assert (await world.worker.list_versions()).versions[0].sole_tasks == ("refund", "ship")

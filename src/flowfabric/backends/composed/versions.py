@@ -21,8 +21,8 @@ from flowfabric.backends.composed.hiding import create_hidden
 from flowfabric.backends.deciding import Decided
 from flowfabric.backends.losses import read_events
 from flowfabric.backends.registered import all_workers
-from flowfabric.contract.errors import ExecutionNotFound, FlowFabricError, RouteLimitExceeded
-from flowfabric.contract.execution import ExecutionDefinition, ExecutionList
+from flowfabric.contract.errors import ExecutionNotFound, FlowFabricError, OutcomeUnknown, Refused
+from flowfabric.contract.execution import ExecutionDefinition, ExecutionList, ExecutionReadInfo
 from flowfabric.contract.execution_lists import LIVE
 from flowfabric.contract.ids import ExecutionId, Kind, LeaseId, Namespace, WorkerInstance
 from flowfabric.contract.lease import Lease, LeaseClaim, LeaseRelease, LeasesClaimed
@@ -49,6 +49,11 @@ REMEMBERED_MAX: Final = 4_096
 Look = Callable[[LeaseClaim], Awaitable[LeasesClaimed]]
 Reroute = Callable[[ExecutionDefinition, LeaseId], Awaitable[bool]]
 """Stores a definition with another route while a lease holds its run; returns whether it did."""
+
+
+class _Past(NamedTuple):
+    owner: str | None = None
+    runner: WorkerInstance | None = None
 
 
 class _Reading(NamedTuple):
@@ -100,7 +105,7 @@ class Versions:
             known is not None
             and known.is_fresh
             and version not in known.fleet.retired
-            and all(map(rules.is_new, leases))
+            and all(rules.is_new(lease) and not rules.undone_run(lease) for lease in leases)
         ):
             return asking.take(replace(lease, version=version) for lease in leases)
         sorting = asyncio.create_task(self._place(leases, version))
@@ -114,50 +119,73 @@ class Versions:
             raise
 
     async def _place(self, leases: Sequence[Lease], version: str) -> Sequence[Lease]:
-        """Turn back the leases that belong elsewhere, and return the rest."""
+        """Turn back the leases that belong elsewhere, and return the rest.
+
+        If the store fails meanwhile, a lease is returned without a version, and the worker checks it.
+        """
         namespace = leases[0].namespace
         try:
-            reads = {at: self._runner(lease) for at, lease in enumerate(leases) if not rules.is_new(lease)}
-            runners = dict(zip(reads, await asyncio.gather(*reads.values()), strict=True))
+            pasts = await asyncio.gather(*map(self._past, leases))
             fleet = (await self._reading(namespace, version)).fleet
-            owners = [version_of(runners.get(at)) for at in range(len(leases))]
             # Only a reading from after the lease proves that a version is gone.
             if any(
-                owner not in (None, version) and owner not in fleet.takers(lease)
-                for lease, owner in zip(leases, owners, strict=True)
+                past.owner not in (None, version) and past.owner not in fleet.takers(lease)
+                for lease, past in zip(leases, pasts, strict=True)
             ):
                 fleet = (await self._read(namespace, version, has_others=True)).fleet
-        except FlowFabricError:  # the leases name no version then, so the worker checks them itself
+        except FlowFabricError:
             return leases
-        places = [
-            rules.place(fleet, lease, version, owner) for lease, owner in zip(leases, owners, strict=True)
-        ]
-        await asyncio.gather(
-            *(self._move(leases[at], place, runners.get(at)) for at, place in enumerate(places) if place)
-        )
-        return [replace(leases[at], version=version) for at, place in enumerate(places) if place is None]
 
-    async def _runner(self, lease: Lease) -> WorkerInstance | None:
+        async def settle(lease: Lease, past: _Past) -> Lease | None:
+            place = rules.place(fleet, lease, version, past.owner)
+            return (
+                replace(lease, version=version)
+                if place is None
+                else await self._move(lease, place, past.runner)
+            )
+
+        return [lease for lease in await asyncio.gather(*map(settle, leases, pasts)) if lease is not None]
+
+    async def _past(self, lease: Lease) -> _Past:
+        stores = self._decided.stores
+        if (origin := rules.undone_run(lease)) is not None:
+            with suppress(Refused):  # it is gone, or the tag names no run
+                return _Past(
+                    (await stores["execution"].read_info(ExecutionReadInfo(execution_id=origin))).version
+                )
+        if rules.is_new(lease):
+            return _Past()
+
         def ask(_: str, command: Any) -> Awaitable[Any]:
-            return self._decided.stores["lease"].history(command)
+            return stores["lease"].history(command)
 
-        return rules.last_runner(await read_events(ask, lease.execution_id, lease.lease_epoch), lease)
+        runner = rules.last_runner(await read_events(ask, lease.execution_id, lease.lease_epoch), lease)
+        if runner is None:  # all of the latest leases may have been turned back
+            runner = rules.last_runner(await read_events(ask, lease.execution_id, 1), lease)
+        return _Past(version_of(runner), runner)
 
-    async def _move(self, lease: Lease, place: rules.Elsewhere, runner: WorkerInstance | None) -> None:
-        """Put a run on its track and take the lease back. If the store fails, the lease runs out."""
+    async def _move(
+        self, lease: Lease, place: rules.Elsewhere, runner: WorkerInstance | None
+    ) -> Lease | None:
+        """Put a run on its track and take the lease back; return the lease if the store fails to take it."""
         decide, is_moved = self._decided.decide, False
-        with suppress(FlowFabricError):
+        with suppress(FlowFabricError):  # then a short delay keeps this claim from taking it again
             found = await decide(lease.execution_id, lambda loaded, _: Decision(reply=loaded.definition))
             moved = rules.on_track(found, place.track)
-            with suppress(RouteLimitExceeded):  # then a short delay keeps this claim from taking it again
-                is_moved = moved.route == found.route or await self._reroute(moved, lease.lease_id)
+            is_moved = moved.route == found.route or await self._reroute(moved, lease.lease_id)
+            lease = replace(lease, route=moved.route) if is_moved else lease
+        fence = lease.fence
+        try:
             await decide(
                 lease.execution_id,
                 lambda loaded, now_ms: rules.turn_back(
-                    loaded, lease.fence, runner, now_ms, is_delayed=not is_moved
+                    loaded, fence, runner, now_ms, is_delayed=not is_moved
                 ),
-                fence=lease.fence,
+                fence=fence,
             )
+        except FlowFabricError as error:
+            return None if isinstance(error, (Refused, OutcomeUnknown)) else lease
+        return None
 
     async def _reading(self, namespace: Namespace, version: str) -> _Reading:
         known = self._readings.get((namespace, version))
@@ -171,7 +199,11 @@ class Versions:
         retired = await _read_retired(self._decided, namespace)
         is_needed = has_others or version in retired
         workers = await all_workers(self._decided.stores["worker"].list, namespace) if is_needed else ()
-        fleet = rules.fleet_of(workers, retired)
+        is_recovering = False
+        if not all(worker.alive for worker in workers):
+            assert self._decided.home is not None, "it belongs to a backend"
+            is_recovering = rules.is_recovering(workers, version, await self._decided.home.now_ms())
+        fleet = rules.fleet_of(workers, retired, counts_lapsed=is_recovering)
         if len(self._readings) >= REMEMBERED_MAX:
             self._readings.clear()
         reading = self._readings[namespace, version] = _Reading(
@@ -192,6 +224,7 @@ async def list_versions(decided: Decided, command: VersionList) -> VersionPage:
     registered = await all_workers(decided.stores["worker"].list, command.namespace)
     workers = Counter(version_of(each.worker_instance) for each in registered if rules.takes_runs(each))
     retired = await _read_retired(decided, command.namespace)
+    fleet = rules.fleet_of(registered, retired)
     found = (
         VersionInfo(
             version=each,
@@ -199,6 +232,7 @@ async def list_versions(decided: Decided, command: VersionList) -> VersionPage:
             retired=each in retired,
             runs=runs[each],
             running=running[each],
+            sole_tasks=rules.sole_tasks(fleet, each),
         )
         for each in sorted(filter(None, {*runs, *workers}))
     )

@@ -28,6 +28,7 @@ const hasSuccessor = (one, all) => all.some((other) => other !== one && other.wo
 function verdict(one, all) {
   if (!one.workers) return "It is stopped: its runs go on with another version";
   if (!hasSuccessor(one, all)) return "No: no other version begins runs";
+  if (one.sole_tasks.length) return `No: only it takes ${one.sole_tasks.join(", ")}`;
   if (!one.retired) return "After it is retired and its runs have ended";
   if (one.runs) return "When its runs have ended";
   return one.more ? ["Too many runs to count here: use ", h("code", "flowfabric versions")] : h("b", "Yes");
