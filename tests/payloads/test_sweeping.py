@@ -13,7 +13,9 @@ import pytest
 
 import flowfabric
 from flowfabric import App, Context, File
-from flowfabric.contract.errors import Misuse
+from flowfabric.contract.errors import InvalidInput, Misuse
+from flowfabric.contract.payloads import Payload
+from flowfabric.contract.schedule import ScheduleSet, carrier_id, registry_id
 from flowfabric.engine.supervisor import Engine
 from flowfabric.payloads.settings import payload_codec
 from flowfabric.payloads.storage import Storage, folder_of
@@ -22,6 +24,7 @@ from tests.payloads.conftest import working
 from tests.payloads.test_large import SIZE, noise
 
 GONE = flowfabric.ExecutionPolicy(retention_ms=1)
+KEPT = flowfabric.ExecutionPolicy(retention_ms=3_600_000)
 app = App("swept")
 
 
@@ -103,6 +106,106 @@ async def test_a_called_run_keeps_its_input(folder: Path, tmp_path: Path) -> Non
             await sweep(ff.stores.inner, storage(), 0)  # pyright: ignore
         (called,) = [info.execution_id async for info in ff.list(task="measured")]
         assert await ff.run(called).input() == noise(3)
+
+
+@app.task
+async def mapping(ctx: Context, size: int, count: int) -> int:
+    if count == 1:
+        return await ctx.call(measured.using(policy=KEPT), noise(3, size))
+    return sum(await ctx.map(measured.using(policy=KEPT), [noise(3, size)] * count))
+
+
+@pytest.mark.parametrize(("size", "from_bytes"), [(200_000, ""), (600_000, str(2**20))])
+@pytest.mark.parametrize("count", [0, 1, 2], ids=["workflow", "call", "calls"])
+async def test_members_that_are_kept_longer_keep_their_inputs(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int, size: int, from_bytes: str
+) -> None:
+    """The inputs lie with the workflow or the caller, also from half of a store's limit on."""
+    monkeypatch.setenv("FLOWFABRIC_PAYLOADS_FROM", from_bytes)
+    monkeypatch.setenv("FF_RETENTION_MS", "1")
+    async with working(f"sqlite:///{tmp_path / 'store.db'}", app, tmp_path) as ff:
+        if count:
+            owner = await ff.submit(mapping, size, count)
+        else:
+            flow = app.workflow("brief")
+            flow.add(measured.using(policy=KEPT), noise(3, size))
+            owner = await ff.submit(flow)
+        await until_gone(ff.run(owner.id))
+        assert [await sweep(ff.stores.inner, storage(), 0) for _ in range(2)] == [0, 0]  # pyright: ignore
+        members = [ff.run(info.execution_id, measured) async for info in ff.list(task="measured")]
+        assert [await each.input() for each in members] == [noise(3, size)] * max(count, 1)
+
+
+async def test_runs_of_a_deleted_schedule_keep_their_input(store: str, tmp_path: Path) -> None:
+    if store == "server":
+        pytest.skip("servers sweep by the store that they open")
+    async with flowfabric.connect(store, engine=Engine) as ff:
+        backend: Any = ff.stores.inner  # pyright: ignore
+        await ff.schedules.set(measured.using(policy=GONE), "@yearly", arguments={"film": noise(4)})
+        run = await ff.schedules.trigger("measured")
+        await ff.schedules.delete("measured")
+        registry = registry_id("default", (await backend.capabilities()).partitions)
+        await until_gone(ff.run(carrier_id(registry, "measured")))
+        assert [await sweep(backend, storage(), 0) for _ in range(2)] == [0, 0]
+        assert await ff.run(run.id, measured).input() == noise(4)
+        await run.cancel()
+        await until_gone(run)
+        assert await sweep(backend, storage(), 0) == 1
+
+
+async def test_a_refused_schedule_leaves_nothing(folder: Path, tmp_path: Path) -> None:
+    async with flowfabric.connect(f"sqlite:///{tmp_path / 'store.db'}") as ff:
+        backend: Any = ff.stores.inner  # pyright: ignore
+        large = Payload(b'"%s"' % (b"x" * SIZE))
+        with pytest.raises(InvalidInput):
+            await ff.stores.schedule.set(
+                ScheduleSet(name="a\0 b", kind="later", expression="@yearly", input=large)
+            )
+        assert [await sweep(backend, storage(), 0) for _ in range(2)] == [0, 1]
+
+
+async def test_a_long_upload_under_a_key_is_kept(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A bucket shows nothing of an upload before its end, so sweeps take the folder for an abandoned one."""
+    async with flowfabric.connect(f"sqlite:///{tmp_path / 'store.db'}") as ff:
+        backend: Any = ff.stores.inner  # pyright: ignore
+        await sweep(backend, storage(), 0)
+        write = storage().write
+
+        async def slow(path: str, pieces: Any, size: int) -> None:
+            if size >= SIZE:
+                await sweep(backend, storage(), 0)
+            await write(path, pieces, size)
+
+        monkeypatch.setattr(storage(), "write", slow)
+        run = await ff.submit("later", film="x" * SIZE, idempotency_key="k")
+        assert await sweep(backend, storage(), 0) == 0
+        assert await run.input() == {"film": "x" * SIZE}
+
+
+async def test_a_key_that_is_used_again_during_a_sweep(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The new run's value comes into a folder that the sweep has found abandoned."""
+    async with flowfabric.connect(f"sqlite:///{tmp_path / 'earlier.db'}") as ff:
+        await ff.submit("later", film="x" * SIZE, idempotency_key="k")
+    (of_key,) = folder.iterdir()
+    async with flowfabric.connect(f"sqlite:///{tmp_path / 'store.db'}") as ff:
+        backend: Any = ff.stores.inner  # pyright: ignore
+        await sweep(backend, storage(), 0)
+        files = storage().files
+        runs: list[Any] = []
+
+        async def overtaken(name: str) -> dict[str, float]:
+            found = await files(name)
+            if name == of_key.name and not runs:
+                runs.append(await ff.submit("later", film="y" * SIZE, idempotency_key="k"))
+            return found
+
+        monkeypatch.setattr(storage(), "files", overtaken)
+        assert await sweep(backend, storage(), 0) == 0
+        assert await runs[0].input() == {"film": "y" * SIZE}
 
 
 @pytest.mark.parametrize("first", ["original", "copy"])

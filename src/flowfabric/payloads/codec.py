@@ -80,6 +80,11 @@ class PayloadCodec:
             len(payload.data) > self._from_bytes or files.NAME.encode() in payload.data
         )
 
+    def may_go_outside(self, payload: Payload) -> bool:
+        """Whether `encode` may keep a part of an input outside of the store when it gets a run."""
+        is_half_of_limit = len(payload.data) > limits.PAYLOAD_BYTES_MAX // 2
+        return self.needs_run(payload) or (self.large is not None and is_half_of_limit)
+
     async def encode(
         self, payload: Payload, field: Field, run: ExecutionId | None = None, into: Sequence[str] = ()
     ) -> Payload:

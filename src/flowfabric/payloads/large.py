@@ -35,6 +35,8 @@ WRITTEN_KNOWN_S: Final = 600.0
 """For so long: later they may have been removed, if their run is gone."""
 KEPT_FOR: Final = "for-"
 """Begins the names of files that name another run for which a run's values are kept, too."""
+OF_SCHEDULE: Final = "schedule"
+"""The name of the file with the namespace and name of the schedule whose inputs a folder holds."""
 
 
 class LargeValues:
@@ -77,9 +79,15 @@ class LargeValues:
 
     async def keep_also_for(self, other: ExecutionId, owner: ExecutionId) -> None:
         """Keep the values of `owner` as long as another run is there."""
-        path = f"{folder_of(owner)}/{KEPT_FOR}{folder_of(other)}"
+        await self._mark(f"{folder_of(owner)}/{KEPT_FOR}{folder_of(other)}", b"1")
+
+    async def keep_for_schedule(self, namespace: str, name: str, carrier: ExecutionId) -> None:
+        """Keep the values of `carrier` as long as a run of its schedule is there."""
+        await self._mark(f"{folder_of(carrier)}/{OF_SCHEDULE}", f"{namespace} {name}".encode())
+
+    async def _mark(self, path: str, content: bytes) -> None:
         if not self._is_written(path):
-            await self.storage.write(path, one(b"1"), 1)
+            await self.storage.write(path, one(content), len(content))
             self._remember(path)
 
     async def get(self, reference: Reference) -> Payload:

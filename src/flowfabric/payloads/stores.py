@@ -147,9 +147,9 @@ class CodecStores:
                 )
             case FlowCreate():
                 flow_id = command.flow_id or mint_execution_id(await self._counts())
-                return replace(
-                    command, flow_id=flow_id, members=await self._members(command.members, flow_id)
-                )
+                members = await self._members(command.members, flow_id)
+                await self._keep_for_members(command.members, flow_id, flow_id)
+                return replace(command, flow_id=flow_id, members=members)
             case FlowCall():
                 return replace(command, members=await self._members(command.members, command.execution_id))
             case SignalSend(execution_id=run, key=key):
@@ -207,12 +207,15 @@ class CodecStores:
         return tuple(await together(encoded(member) for member in members))
 
     async def _scheduled(self, schedule: ScheduleSet | TaskSchedule, namespace: str, name: str) -> Payload:
-        """Encode the input of a schedule. Large values stay with the schedule's name."""
+        """Encode the input of a schedule. Large values stay while the schedule or one of its runs is there."""
         carrier: ExecutionId | None = None
         if self.codec.needs_run(schedule.input):
             carrier = carrier_id(registry_id(namespace, await self._counts()), name)
         field = Field("input", schedule.kind, salt=f"{namespace} {name}")
-        return await self.codec.encode(schedule.input, field, carrier)
+        encoded = await self.codec.encode(schedule.input, field, carrier)
+        if carrier is not None and self.codec.large is not None:
+            await self.codec.large.keep_for_schedule(namespace, name, carrier)
+        return encoded
 
     async def _frame(self, command: StreamAppend, frame: FrameInput) -> FrameInput:
         run = command.execution_id
@@ -222,10 +225,23 @@ class CodecStores:
         return replace(frame, payload=await self.codec.encode(frame.payload, field, run))
 
     async def _keep_for(self, command: FlowCall, called: FlowCalled) -> None:
-        """Keep the inputs of called runs, which lie with their caller, as long as those are there."""
-        large = self.codec.large
-        if large is not None and any(self.codec.needs_run(member.input) for member in command.members):
+        """Keep the inputs of called runs, which lie with their caller, as long as these runs are there."""
+        large, members = self.codec.large, command.members
+        if len(members) > 1 or any(each.is_flow for each in members):
+            await self._keep_for_members(members, called.child_id, command.execution_id)
+        elif large is not None and members and self.codec.may_go_outside(members[0].input):
             await large.keep_also_for(called.child_id, command.execution_id)
+
+    async def _keep_for_members(
+        self, members: Sequence[FlowMember], flow_id: ExecutionId, owner: ExecutionId
+    ) -> None:
+        """Keep the values of `owner` for each member with a large input: its retention may be the longer one."""
+        large = self.codec.large
+        if large is not None:
+            runs = [
+                member_id(flow_id, each.name) for each in members if self.codec.may_go_outside(each.input)
+            ]
+            await together(large.keep_also_for(run, owner) for run in runs)
 
     # Creating -----------------------------------------------------------------------------------------------------
 
@@ -382,8 +398,8 @@ async def encode_create(
 ) -> ExecutionCreate:
     """Return a create as the store gets it: under the same idempotency key, the same input has the same bytes.
 
-    Large values belong to the run, which gets its id here. Under a key it lies in a folder of
-    that key, which is kept for the run: whether it is the first one, only the store knows.
+    Large values belong to the run, which gets its id here. Under an idempotency key they lie in the key's folder,
+    which is kept for the run: only the store knows whether the run is the key's first.
     Raises: as `PayloadCodec.encode`.
     """
     key, run, owner = command.idempotency_key, command.execution_id, command.execution_id
@@ -394,9 +410,11 @@ async def encode_create(
         if key and codec.large is not None:
             of_key = uuid5(_OF_KEYS, f"{command.namespace} {key}")
             owner = mint_execution_id(await counts(), value=of_key)
-            await codec.large.keep_also_for(run, owner)
     salt = f"{command.namespace} {key}" if key else run or mint_uuid()
     encoded = await codec.encode(command.input, Field("input", command.kind, salt=salt), owner)
+    if codec.large is not None and run and owner and owner != run:
+        # After the upload: sweeps remove an old mark without a run, and an upload may take hours.
+        await codec.large.keep_also_for(run, owner)
     return replace(command, input=encoded, execution_id=run)
 
 

@@ -16,19 +16,23 @@ from random import choice
 from typing import Final
 from uuid import UUID
 
+from msgspec.structs import replace
+
 from flowfabric.contract import limits
 from flowfabric.contract.backend import Backend
 from flowfabric.contract.durations import text_ms
-from flowfabric.contract.errors import ExecutionNotFound, Misuse, Unavailable
+from flowfabric.contract.errors import ExecutionNotFound, InvalidInput, Misuse, Unavailable
 from flowfabric.contract.execution import (
     ExecutionCreate,
+    ExecutionList,
     ExecutionReadContext,
     ExecutionReadState,
     ExecutionSetTags,
 )
-from flowfabric.contract.ids import ExecutionId, Kind, Namespace, mint_execution_id, mint_uuid
+from flowfabric.contract.ids import ExecutionId, Kind, Namespace, check_name, mint_execution_id, mint_uuid
 from flowfabric.contract.relations import PAYLOAD_LANE
-from flowfabric.payloads.large import KEPT_FOR, LargeValues
+from flowfabric.contract.schedule import NAME_TAG
+from flowfabric.payloads.large import KEPT_FOR, OF_SCHEDULE, LargeValues
 from flowfabric.payloads.storage import Storage, one, run_of
 from flowfabric.telemetry import log
 
@@ -40,6 +44,7 @@ KEPT_S_MIN: Final = 3_600.0
 EVERY_S: Final = 600.0
 AT_ONCE: Final = 64
 TOKEN_FOLDER, TOKEN_NAME = "store", "token"
+_TOKEN: Final = f"{TOKEN_FOLDER}/{TOKEN_NAME}"
 DISPUTED: Final = "disputed"
 """The name of the file, beside the token, that stops all sweeps."""
 SETTLES_S: Final = 2.0
@@ -87,7 +92,8 @@ async def _sweep_folder(backend: Backend, storage: Storage, folder: str, after_s
     files = await storage.files(folder)
     now_s = time.time()
     old_s, last_s = now_s - after_s, max(files.values(), default=0.0)
-    is_needed, past = False, [GONE] if GONE in files else []
+    is_needed = OF_SCHEDULE in files and await _has_scheduled_runs(backend, storage, folder)
+    past = [GONE] if GONE in files else []
     for name, written_s in files.items():
         other = run_of(name.removeprefix(KEPT_FOR)) if name.startswith(KEPT_FOR) else None
         if other is not None and await _is_there(backend, other):
@@ -102,7 +108,8 @@ async def _sweep_folder(backend: Backend, storage: Storage, folder: str, after_s
         if last_s <= now_s - EVERY_S:  # else its run may be about to be created
             await storage.write(f"{folder}/{GONE}", one(b"1"), 1)
         return False
-    if last_s > old_s:
+    # Keys and names of schedules are used again: a new value may have come while the store was read.
+    if last_s > old_s or await storage.files(folder) != files:
         return False
     await storage.remove(folder)
     return True
@@ -116,19 +123,34 @@ async def _is_there(backend: Backend, run: ExecutionId) -> bool:
     return True
 
 
+async def _has_scheduled_runs(backend: Backend, storage: Storage, folder: str) -> bool:
+    """Say whether the deleted schedule of a folder still has runs."""
+    namespace, _, name = (await _text_in(storage, f"{folder}/{OF_SCHEDULE}")).partition(" ")
+    command = ExecutionList(namespace=Namespace(namespace), tag=f"{NAME_TAG}={name}")
+    try:
+        check_name(namespace, "namespace")
+        check_name(name, "name")
+    except InvalidInput:  # the store refused the schedule, or another server has just removed the folder
+        return False
+    while True:
+        page = await backend.execution.list(command)
+        if page.executions or page.next_cursor is None:
+            return bool(page.executions)
+        command = replace(command, cursor=page.next_cursor)
+
+
 async def _renew_token(backend: Backend, storage: Storage) -> bool:
     """Leave a new token; return whether the place was this store's before.
 
     Raises: as `_look`.
     """
     keeper, found, known = await _look(backend, storage)
-    path = f"{TOKEN_FOLDER}/{TOKEN_NAME}"
     token = mint_uuid()[:13]
     for _ in range(TRIES):
         # Other servers of the store may do the same now. None may overwrite the token that is in the place.
         tag = choice([name for name in _TAGS if not found or known.get(name) != found])  # noqa: S311 -- no secret
         await backend.execution.set_tags(ExecutionSetTags(execution_id=keeper, tags={tag: token}))
-        await storage.write(path, one(token.encode()), len(token))
+        await storage.write(_TOKEN, one(token.encode()), len(token))
         known = await _known_tokens(backend, keeper)
         if token in known.values():
             return bool(found)
@@ -136,7 +158,7 @@ async def _renew_token(backend: Backend, storage: Storage) -> bool:
 
 
 async def _look(backend: Backend, storage: Storage) -> tuple[ExecutionId, str, Mapping[str, str]]:
-    """Return what knows the store's tokens, the token in the place, and those that the store knows.
+    """Return the hidden run with the store's tokens, the token in the place, and the store's tokens.
 
     Raises: `Misuse` when the place is another store's, or may be; `Unavailable`.
     """
@@ -146,21 +168,21 @@ async def _look(backend: Backend, storage: Storage) -> tuple[ExecutionId, str, M
             f"large payloads in {storage} are used by two stores, one of which may be a copy of the other: nothing is "
             f"removed. Give each store a place of its own, then remove the folder {TOKEN_FOLDER} there"
         )
-    found = await _token_in(storage)
+    found = await _text_in(storage, _TOKEN)
     known = await _known_tokens(backend, keeper)
     if not found or found in known.values():
         return keeper, found, known
     await asyncio.sleep(SETTLES_S)
-    if await _token_in(storage) != found:
+    if await _text_in(storage, _TOKEN) != found:
         return await _look(backend, storage)
     if found not in (await _known_tokens(backend, keeper)).values():
         await storage.write(f"{TOKEN_FOLDER}/{DISPUTED}", one(b"1"), 1)
     return await _look(backend, storage)
 
 
-async def _token_in(storage: Storage) -> str:
+async def _text_in(storage: Storage, path: str) -> str:
     try:
-        pieces = [bytes(piece) async for piece in storage.read(f"{TOKEN_FOLDER}/{TOKEN_NAME}")]
+        pieces = [bytes(piece) async for piece in storage.read(path)]
     except FileNotFoundError:
         return ""
     return b"".join(pieces).decode("ascii", "replace")
@@ -184,7 +206,7 @@ async def _known_tokens(backend: Backend, keeper: ExecutionId) -> Mapping[str, s
 
 async def sweep_loop(backend: Backend, large: LargeValues, after_s: float) -> None:
     """Remove now and then the values of runs that are gone. Servers of one store take turns."""
-    is_told, rests_until_s = False, 0.0
+    has_warned, rests_until_s = False, 0.0
     while ":memory:" not in backend.url:
         await asyncio.sleep(EVERY_S)
         begun_s = time.time()
@@ -195,11 +217,11 @@ async def sweep_loop(backend: Backend, large: LargeValues, after_s: float) -> No
                 continue
             removed = await sweep(backend, large.storage, after_s)
         except Misuse as error:
-            if not is_told:
+            if not has_warned:
                 _LOG.warning("payloads_not_swept", error=error.message)
-            is_told = True
+            has_warned = True
             continue
-        is_told, rests_until_s = False, begun_s + (time.time() - begun_s) * REST
+        has_warned, rests_until_s = False, begun_s + (time.time() - begun_s) * REST
         if removed:
             _LOG.info("payloads_swept", runs=removed)
     await asyncio.Event().wait()
