@@ -58,7 +58,10 @@ async def play(file: Path) -> None:
 
 
 async def _play(day: _Day) -> None:
-    """Let every run go on when its time has come; past the patience, begin only every fourth of the usual ones."""
+    """Let every run go on when its time has come; past the patience, begin only every fourth of the usual ones.
+
+    The last hour is always whole: the opening page shows it by the minute.
+    """
     number = itertools.count()
     special = day.special()
     going = [(at_ms, next(number), run) for at_ms, run in (*special, *day.usual_ones())]
@@ -67,8 +70,8 @@ async def _play(day: _Day) -> None:
     begun: set[int] = set()
     while going:
         at_ms, key, run = heapq.heappop(going)
-        is_usual = key >= len(special)
-        if is_usual and key % 4 and key not in begun and time.process_time() > until:
+        may_skip = key >= len(special) and at_ms < day.end_ms - HOUR_MS
+        if may_skip and key % 4 and key not in begun and time.process_time() > until:
             await run.aclose()
             continue
         begun.add(key)
@@ -99,7 +102,7 @@ class _Day:
         for number in range(RUNS):
             part = 0.5 + math.asin(2 * chance.random() - 1) / math.pi * 0.9
             at_ms = start_ms + part * DAY_MS
-            if number % 7 == 0:
+            if number % 5 == 0:
                 at_ms = self.end_ms - chance.random() * HOUR_MS
             found.append((at_ms, self.usual(chance.choice(kinds), number, at_ms)))
         return found

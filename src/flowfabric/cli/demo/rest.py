@@ -38,7 +38,7 @@ async def _begin(client: Client) -> None:
     """Submit the runs that are under way when the dashboard opens."""
     stores = client.stores
     await stores.budget.create(
-        BudgetCreate(budget_id="hotel-adler", hard={"tokens": 40_000}, reset_interval_ms=86_400_000)
+        BudgetCreate(budget_id="hotel-adler", hard={"tokens": 20_000}, reset_interval_ms=86_400_000)
     )
     await stores.lane.set_state(LaneSetState(lane=Lane("newsletter"), state=LaneState.PAUSED))
     await client.submit(shop.fulfil, order=8_812, fails=True)
@@ -49,7 +49,7 @@ async def _begin(client: Client) -> None:
         await client.submit(shop.research, question=shop.QUESTION, pause=pause, tags={"agent.name": "buyer"})
     for name in ("summer.mov", "oak-tables.mov", "opening.mov", "van.mov"):
         await client.submit(shop.encode, name=name)
-    for number in range(14):
+    for number in range(9):
         await client.submit(shop.translate, page=f"page {number}")
     for number in range(9):
         await client.submit("scene.render", scene=number)

@@ -227,7 +227,7 @@ USUAL: Final = {
         1.8,
         0.6,
         0.09,
-        "UnidentifiedImageError: cannot identify image file 'upload-{n}.heic'",
+        "UnidentifiedImageError: cannot identify image file '{n}.heic'",
         lane="media",
     ),
     "search.index": Usual(12, 0.12, 0.4, 0.0),
