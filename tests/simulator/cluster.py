@@ -22,7 +22,7 @@ from tests.simulator.machine import Machine
 from tests.simulator.network import Network, Stores
 from tests.simulator.store import Store
 
-SERVERS, WORKERS = 2, 3
+WORKERS = 3
 """Workers of the default namespace; each other namespace has one."""
 RESTART_S = 0.5
 
@@ -30,11 +30,12 @@ RESTART_S = 0.5
 class Cluster:
     """With a `url`, servers open that store, and `store` is not used."""
 
-    def __init__(self, seed: str, url: str | None, namespaces: Sequence[str]) -> None:
+    def __init__(self, seed: str, url: str | None, namespaces: Sequence[str], servers: int) -> None:
         self.url = url
         self.store = Store(seed)
         self.network = Network(seed)
         self.namespaces = namespaces
+        self._server_count = servers
         self.servers: dict[int, Process] = {}
         self.workers: dict[int, Machine] = {}
         self.version = 1
@@ -48,7 +49,7 @@ class Cluster:
     async def start(self) -> None:
         self.backend = await backends.connect(self.url) if self.url else self.store.open(has_faults=False)
         self.network.capabilities = replace(await self.backend.capabilities(), accepts=tuple(ACCEPTED))
-        await asyncio.gather(*map(self._start_server, range(SERVERS)))
+        await asyncio.gather(*map(self._start_server, range(self._server_count)))
         for slot, namespace in enumerate([*self.namespaces, *["default"] * (WORKERS - 1)]):
             self._start_worker(slot, namespace)
 
@@ -58,7 +59,7 @@ class Cluster:
         async def serve() -> None:
             backend = await backends.connect(self.url) if self.url else self.store.open()
             if not self.url:
-                lateness.watch_timers(backend)
+                lateness.watch_timers(backend, self.store)
             await Engine(backend, after_outage=True).start()
             self.network.servers[process] = Application(backend, ServerSettings())
 

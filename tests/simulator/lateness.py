@@ -28,14 +28,14 @@ def _is_excused(since: float) -> bool:
     return history.had(*CLOCK_FAULTS) or history.had(*DELAYING_FAULTS, since=since - RECOVERY_S)
 
 
-def watch_timers(backend: Any) -> None:
+def watch_timers(backend: Any, store: Any) -> None:
     """Look at each timer as a server finds it due."""
     read_due = backend.timers.read_due
 
     async def read_and_check(limit: int) -> Any:
         batch = await read_due(limit)
         for due in batch.due:
-            late_s = (batch.now_ms - due.due_at_ms) / 1_000
+            late_s = min((batch.now_ms - due.due_at_ms) / 1_000, now() - store.backdated_at)
             if late_s > LATE_S and not _is_excused(now() - late_s):
                 History.current.violate(f"a timer is late: {due.kind.value}", f"{late_s} s", due.execution_id)
         return batch

@@ -26,14 +26,16 @@ from flowfabric.virtual_time import VirtualLoop
 
 EPOCH_S = 1_700_000_000.0
 CALLBACKS_AT_ONCE_MAX = 100_000
-"""More callbacks than this between two timers are a busy loop."""
+"""More callbacks than this between two timers are a busy loop, ..."""
+TIMERS_MAX, TIMERS_WITHIN_S = 20_000, 10
+"""... and so are more timers than this within so many seconds."""
 PROCESS: contextvars.ContextVar[Process | None] = contextvars.ContextVar("process", default=None)
 
 _monotonic, _time_ns, _sleep, _urandom = time.monotonic, time.time_ns, time.sleep, os.urandom
 
 
 class BusyLoop(BaseException):
-    """Callbacks keep scheduling each other, and time stands still."""
+    """Callbacks keep scheduling each other, and time hardly moves."""
 
 
 class Process:
@@ -176,7 +178,8 @@ class Loop(VirtualLoop):
         self.epoch_s = EPOCH_S
         """The wall clock at time 0."""
         self._timers: list[tuple[float, int, Handle]] = []
-        self._at_once = 0
+        self._at_once = self._jumps = 0
+        self._jumps_since = 0.0
         super().__init__(lambda _: None)
 
     def monotonic(self) -> float:
@@ -219,6 +222,11 @@ class Loop(VirtualLoop):
     def _wait(self, until: float) -> None:
         if not self._ready and until > self._now:
             self._now, self._at_once = until, 0
+            self._jumps += 1
+            if until > self._jumps_since + TIMERS_WITHIN_S:
+                self._jumps, self._jumps_since = 0, until
+            elif self._jumps > TIMERS_MAX:
+                raise BusyLoop(f"timers keep firing at {until}: see the end of the history")
 
     def _run_once(self) -> None:
         ready, timers = self._ready, self._timers

@@ -22,7 +22,7 @@ class Fault(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     new: str
     """With as many lines as `old`."""
     seed: int = 1
-    """The first seed that finds it."""
+    """A seed from 1 to 100 that finds it."""
 
 
 FAULTS = msgspec.toml.decode(Path(__file__).with_name("planted.toml").read_bytes(), type=dict[str, Fault])

@@ -209,9 +209,10 @@ def check_signals(outcome: Outcome, history: History) -> None:
         if not note.name.startswith("inbox") or outcome.may_be_forgotten(note.run):
             continue
         values = [each for each in note.value if str(each).startswith("message")]
-        if len(set(values)) < len(values):
-            history.violate("a message arrives twice", values, note.run)
         known = sent[note.run, note.name]
+        keys = [known[each].key if each in known else each for each in values]
+        if len(set(keys)) < len(keys):
+            history.violate("a message arrives twice", keys, note.run)
         for first, second in pairwise(known[each] for each in values if each in known):
             if first.began > second.t:
                 history.violate("messages arrive in another order", (first, second), note.run)

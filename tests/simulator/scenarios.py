@@ -19,7 +19,7 @@ Event = dict[str, Any]
 
 SECONDS, SUBMISSIONS = 40, 16
 ITEMS = {
-    **{"step": 6, "gather": 1, "race": 2, "sleep": 2, "wait": 2, "inbox": 1},
+    **{"step": 6, "gather": 1, "race": 2, "first": 1, "sleep": 2, "wait": 2, "inbox": 1},
     **{"stream": 1, "spend": 1, "fail": 2, "anew": 1, "call": 5},
 }
 FREQUENT = {"cancel": 5, "rerun": 5, "signal": 6, "deadline": 3, "unblock": 2, "revoke": 2, "resume_queue": 2}
@@ -46,6 +46,8 @@ def draw(seed: str) -> list[Event]:
         ]
     if chance.random() < 0.85:
         events += _faults(random.Random(f"{seed}/faults"))
+    if chance.random() < 0.25:  # no other server's writes cover up a lost wake-up
+        events.append({"act": "one_server"})
     return events
 
 
@@ -153,9 +155,10 @@ class _Drawer:
                 item |= maybe(0.4, undo=["before", "after"], local=[0, 1])
                 item |= maybe(0.15, failures=[1, 2], catch=[0, 1])
                 item |= maybe(0.2, retries=[3], backoff=[1, 3], timeout=[None, 2])
-            case "gather":
+            case "gather" | "first":
                 inner = ["step", "step", "step", "wait", "call"] if depth < 2 else ["step"]
                 item["items"] = [self.item(chance.choice(inner), f"{place}.{n}", depth) for n in range(2)]
+                item |= maybe(do == "first", timeout=[1, 2, 3])
             case "race":
                 item["items"] = [
                     {"do": "step", "name": f"race{place}.{n}", "catch": 1}

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
+import signal
 import time
 import traceback
 from pathlib import Path
@@ -28,16 +29,19 @@ from tests.simulator import faults, lateness, limit_checks, planting, run_checks
 from tests.simulator.clients import Clients, try_once
 from tests.simulator.cluster import Cluster
 from tests.simulator.history import History
-from tests.simulator.loop import Loop, Process, RealTimeLoop, now, pause
+from tests.simulator.loop import BusyLoop, Loop, Process, RealTimeLoop, now, pause
 from tests.simulator.outcome import Outcome, list_runs, read_outcome
 from tests.simulator.scenarios import Event
 
 STUCK_S = 150
 """Runs are stuck when no task has done anything for so long, with all faults over."""
 ENDING_MAX_S = 1_200
+STARTS_MAX = 25
+"""Retries of nested calls multiply: a run whose task has started more often is cancelled, with its callers."""
 RETENTION_TO_UNDO_MS = 3_600_000
 """Instead of a week, so that a simulation sees the end of it."""
 RETENTION_OVER_S = 4_800
+CPU_MAX_S = 120
 
 
 class Case(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -72,10 +76,15 @@ def simulate(case: Case, history_file: Path | None = None) -> Report:
     logging.basicConfig(
         level=logging.INFO if history_file else logging.WARNING, handlers=[history], force=True
     )
+    signal.signal(signal.SIGVTALRM, _interrupt)
+    signal.setitimer(signal.ITIMER_VIRTUAL, CPU_MAX_S, 1)
     try:
         loop.run_until_complete(asyncio.wait_for(Process("clients").start(simulation.run()), 20_000))
+    except BusyLoop as error:
+        history.violate("a busy loop", error)
     except BaseException:
         history.violate("the simulation broke off", traceback.format_exc())
+    signal.setitimer(signal.ITIMER_VIRTUAL, 0)
     digest = ""
     if history_file is not None:
         history_file.write_text(text := history.text(), encoding="utf-8")
@@ -83,12 +92,18 @@ def simulate(case: Case, history_file: Path | None = None) -> Report:
     return Report(history.violations, simulation.busy_s, time.process_time() - began, simulation.runs, digest)
 
 
+def _interrupt(_: int, frame: Any) -> None:
+    """Break a loop that never awaits. A task may swallow the exception, so the violation is recorded here."""
+    History.current.violate("it takes too long", "".join(traceback.format_stack(frame)))
+    raise BusyLoop
+
+
 class Simulation:
     def __init__(self, case: Case) -> None:
         self.history = History()
-        self.events = case.events
+        self.events = [event for event in case.events if event["act"] != "one_server"]
         namespaces = sorted({"default", *(event.get("namespace", "default") for event in case.events)})
-        self.cluster = Cluster(case.seed, case.url, namespaces)
+        self.cluster = Cluster(case.seed, case.url, namespaces, 2 if self.events == case.events else 1)
         self.clients = Clients(self.cluster)
         self.busy_s, self.runs = 0.0, 0
 
@@ -129,15 +144,19 @@ class Simulation:
 
     async def _end_runs(self) -> None:
         history, began = self.history, now()
+        # A run in a limit's line that a failing server or store has not called looks by itself, after minutes.
+        may_miss_calls = history.had(*lateness.DELAYING_FAULTS, *lateness.CLOCK_FAULTS)
+        stuck_s = STUCK_S + may_miss_calls * limits.LINE_LOOKS_AFTER_MS / 1_000
         while live := await self._live_runs():
             active_at = max((note.t for note in history.notes["start"][-1:]), default=began)
-            if now() > max(began, active_at) + STUCK_S or now() > began + ENDING_MAX_S:
+            if now() > max(began, active_at) + stuck_s or now() > began + ENDING_MAX_S:
                 for info in live:
                     found = await try_once(self.clients.of[info.namespace].run(info.execution_id).describe())
                     why = found.waiting if found is not None and found.waiting else info
                     history.violate(f"a run is stuck: {info.public_state.value}", why, info.execution_id)
                 return
             await self._answer(live)
+            await self._cancel_endless(live)
             await pause(3)
 
     async def _live_runs(self) -> list[Any]:
@@ -162,6 +181,15 @@ class Simulation:
                 for name in ("xenia", "yann"):
                     if await try_once(run.approve(key, by=name)) is None:
                         await try_once(run.signal(key, "the end"))
+
+    async def _cancel_endless(self, live: list[Any]) -> None:
+        parents = {info.execution_id: info.flow_id for info in live}
+        for run in parents:
+            if self.history.counts[run, "start"] > STARTS_MAX:
+                root = run
+                while parents[root] in parents:
+                    root = parents[root]
+                await try_once(self.clients.of["default"].run(root).cancel("too many retries"))
 
     async def _check(self, outcome: Outcome) -> None:
         for check in (*run_checks.CHECKS, *limit_checks.CHECKS):

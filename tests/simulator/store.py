@@ -17,7 +17,7 @@ from flowfabric.backends.sqlite import backend as sqlite_backend, opening
 from flowfabric.backends.sqlite.wal import REFUSE_BYTES
 from flowfabric.backends.sqlite.writer import Writer
 from flowfabric.contract.errors import OutcomeUnknown, Unavailable
-from tests.simulator.loop import EPOCH_S, PROCESS, Loop, Process
+from tests.simulator.loop import EPOCH_S, PROCESS, Loop, Process, now
 
 RETENTION_MS = 600_000
 LATENCY_S = 0.000_5
@@ -40,6 +40,8 @@ class Store:
         self.unknown = 0.0
         """The share of commits whose answer is lost."""
         self.lost_wakeups = 0.0
+        self.backdated_at = float("-inf")
+        """When a timer was last set to an instant that had passed."""
 
     def open(self, *, has_faults: bool = True) -> Any:
         """Return a backend for the current process."""
@@ -90,6 +92,7 @@ class _Writer(Writer):
         self._own_commits = 0
         self._foreign_commits = -1
         self._changes = 0
+        self._transaction: Any = None
 
     def _submit(self, job: Any) -> None:
         store = self._store
@@ -112,7 +115,7 @@ class _Writer(Writer):
         foreign = self._store.version - self._own_commits
         if foreign != self._foreign_commits:
             self._foreign_commits, self._version = foreign, -1
-        transaction = super()._begin()
+        transaction = self._transaction = super()._begin()
         transaction.foreign_version = foreign
         return transaction
 
@@ -122,6 +125,9 @@ class _Writer(Writer):
             self._changes = store.connection.total_changes
             store.version += 1
             self._own_commits += 1
+            last = self._transaction
+            if last is not None and (last.news.due_at_ms or last.now_ms) < last.now_ms:
+                store.backdated_at = now()
             if self._has_faults and store.unknown and store.random.random() < store.unknown:
                 self._catalog.clear()
                 for job in jobs:

@@ -8,6 +8,7 @@ from typing import Any
 from flowfabric.contract import limits
 from flowfabric.contract.budget import BudgetList
 from flowfabric.contract.execution import ExecutionCount
+from flowfabric.contract.flow import FlowList
 from flowfabric.contract.quota import QuotaList
 from flowfabric.contract.relations import FLOW_LANE
 from flowfabric.contract.states import TERMINAL_STATES
@@ -52,6 +53,9 @@ async def _check_lists(backend: Any, history: History) -> None:
     for info in listed:
         if info.lane == FLOW_LANE and info.kind != "workflow":
             history.violate("a list shows a run of the engine", info, info.execution_id)
+    for flow in (await backend.flow.list(FlowList(limit=limits.PAGE_DEFAULT))).flows:
+        if flow.flow_kind != "workflow":
+            history.violate("a list of workflows shows a run of the engine", flow, flow.flow_id)
     counted: Counter[Any] = Counter()
     for row in (await backend.execution.count(ExecutionCount())).counts:
         if row.public_state not in TERMINAL_STATES:

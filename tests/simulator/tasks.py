@@ -171,9 +171,18 @@ class Interpreter:
         self.note("promised", name=item["name"])
 
     async def do_gather(self, item: Item) -> Any:
+        """Return all results, and the order in which the steps among them ended."""
         if self.is_plain:
             return [await self.do(each) for each in item["items"]]
-        return list(await asyncio.gather(*map(self.do, item["items"])))
+        ended = []
+
+        async def branch(each: Item) -> Any:
+            value = await self.do(each)
+            if each["do"] == "step":
+                ended.append(each["name"])
+            return value
+
+        return [*await asyncio.gather(*map(branch, item["items"])), ended]
 
     async def do_race(self, item: Item) -> Any:
         """Return the result of the first of several steps, or of all that came in time."""
@@ -187,6 +196,12 @@ class Interpreter:
         finally:
             for each in steps:
                 each.cancel()
+
+    async def do_first(self, item: Item) -> Any:
+        if self.is_plain:
+            return await self.do_gather(item)
+        branches = {f"branch{n}": self.do(each) for n, each in enumerate(item["items"])}
+        return list(await self.ctx.first(item["name"], **branches, late=item["timeout"]))
 
     async def do_sleep(self, item: Item) -> None:
         self.note("sleeps", name=item["name"], seconds=item["seconds"])

@@ -26,7 +26,7 @@ def simulate(*arguments: object, status: int = 0) -> str:
     return done.stdout
 
 
-@pytest.mark.parametrize("first", [2, 2 + SEEDS_AT_ONCE])
+@pytest.mark.parametrize("first", [1, 1 + SEEDS_AT_ONCE])
 def test_seeds(first: int) -> None:
     """`make simulate ARGS="--seed N"` shortens a failure."""
     assert simulate("--seed", first, "--seeds", SEEDS_AT_ONCE).count(": ok") == SEEDS_AT_ONCE
