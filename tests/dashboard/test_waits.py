@@ -92,6 +92,18 @@ async def test_shown_arguments_of_runs_submitted_by_name(site: Site, page: Page)
     await expect(page.locator("tbody tr")).to_contain_text(["customer Niklaus"])
 
 
+async def test_search_finds_arguments_without_tags(site: Site, page: Page) -> None:
+    """A run that was submitted by name is found by its shown argument, or else by its first plain ones."""
+    named = await site.ff.submit("paper.cut", sheets=5, customer="Frances")
+    plain = await site.ff.submit("invoice.render", order=739_104)
+    await page.goto(site.at("notices"))
+    for run, text, about in ((named, "fran", "customer Frances"), (plain, "739104", "order 739104")):
+        await page.get_by_role("button", name="Search").click()
+        await page.keyboard.type(text)
+        await page.get_by_role("option", name=about).click()
+        await page.wait_for_url(f"**{run.id[-36:]}*")
+
+
 async def test_search_offers_the_exact_value_first(site: Site, page: Page) -> None:
     """Newer values that begin with the same text do not push it out."""
     await site.ff.submit(shop.cut, sheets=1, customer="k7")

@@ -1,12 +1,13 @@
 // The search's index: everything that has a name, and its actions. Runs and tags are too many to be known: the
-// server is parts for them.
+// server finds them.
 
-import { findRuns, findTags, listFlows, listLanes, listSchedules, listWorkers, mayHaveTag, readCounts, readHistory, readLimits } from "./api.js";
+import { findRuns, findTags, listFlows, listLanes, listRuns, listSchedules, listWorkers, mayHaveTag, readCounts, readHistory, readLimits } from "./api.js";
 import { aDay } from "./charts.js";
 import { ago, counted, short } from "./format.js";
 import { changeLane } from "./lanes.js";
 import { go, isFlow, to, toRun, UNDOES } from "./route.js";
 import { pause, resume, trigger } from "./schedules.js";
+import { isShownTag, readFields } from "./shown.js";
 import { word } from "./states.js";
 import { tasksOf } from "./tasks.js";
 import { chooseColours } from "./theme.js";
@@ -16,6 +17,8 @@ const SHOWN = 12;
 const OF_A_GROUP = 5;
 const RUNS = 6;
 const KEPT_MS = 20_000;
+/** Arguments without a tag have no index. The search reads them from so many of the latest runs. */
+export const LATEST = 200;
 
 let known = { items: [], at: -Infinity };
 
@@ -92,6 +95,26 @@ async function exactTags(text, found, signal) {
   return missing.filter((_, index) => exists[index]);
 }
 
+const runItem = (run, group, about) =>
+  ({ group, text: run.kind, about: `${about}${word(run.public_state).toLowerCase()}, ${ago(run.created_at_ms)}`, id: short(run.execution_id), state: run.public_state, open: () => go(toRun(run)) });
+
+/** Read the arguments that lists show of the latest runs, where no tag holds them: `[run, fields]` pairs. */
+export async function readUntagged(signal) {
+  const [{ runs }, workers] = await Promise.all([listRuns({}, LATEST, signal), listWorkers(undefined, signal).catch(() => [])]);
+  const untagged = runs.filter((run) => !Object.keys(run.tags).some(isShownTag));
+  const memory = { workers };
+  await readFields(untagged, { memory, signal, draw() {} });
+  return untagged.map((run) => [run, memory.fields.get(run.execution_id) ?? []]);
+}
+
+/** Find runs by the beginning of an argument's value; whole values come first. */
+export function findByArgument(text, untagged) {
+  const wanted = text.trim().toLowerCase();
+  const found = untagged.flatMap(([run, fields]) => fields.filter(([, value]) => value.toLowerCase().startsWith(wanted)).slice(0, 1).map(([name, value]) => ({ run, name, value })));
+  found.sort((one, other) => (one.value.length > wanted.length) - (other.value.length > wanted.length));
+  return found.slice(0, RUNS).map(({ run, name, value }) => runItem(run, "Runs by argument", `${name} ${value}, `));
+}
+
 /** Ask the server for runs by the beginning of their id, and for tags: `{ runs, tags }`. */
 export async function findOnServer(text, signal) {
   const prefix = idIn(text);
@@ -101,7 +124,7 @@ export async function findOnServer(text, signal) {
   const isExact = ({ tag }) => Number(tag === text.trim() || tag.endsWith(`=${text.trim()}`));
   const listed = tags.filter(({ tag }) => !tag.startsWith(`${UNDOES}=`)).sort((one, other) => isExact(other) - isExact(one));
   return {
-    runs: runs.map((run) => ({ group: "Runs", text: run.kind, about: `${word(run.public_state).toLowerCase()}, ${ago(run.created_at_ms)}`, id: short(run.execution_id), state: run.public_state, open: () => go(toRun(run)) })),
+    runs: runs.map((run) => runItem(run, "Runs", "")),
     tags: [
       ...(await exactTags(text.trim(), listed, signal)).map((tag) => entry(tag, "its runs")),
       ...listed.map(({ tag, count, created_at_ms: at }) => entry(tag, `${counted(count, "run")}, the latest ${ago(at)}`)),
