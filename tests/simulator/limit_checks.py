@@ -63,7 +63,8 @@ def check_rates(outcome: Outcome, history: History) -> None:
     starts = defaultdict(list)
     for note in history.notes["start"] if _is_exact(outcome) else ():
         counts = note.kind == "rated" or (note.kind == "run_rated" and note.start == note.epoch == 1)
-        if counts and (span := _lease_span(outcome, note)) is not None:
+        # A task that is replayed to find its undo functions notes a start, too, after the end of its lease.
+        if counts and (span := _lease_span(outcome, note)) is not None and note.t <= span[1]:
             starts[note.kind, note.namespace].append((span[0], note.t, note.run))
     for (kind, _), spans in starts.items():
         for began, _, _ in spans:

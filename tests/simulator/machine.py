@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from flowfabric import App
+from flowfabric.contract.errors import FlowFabricError
 from flowfabric.worker import child_main, child_process, isolation, link, threads
 from tests.simulator.loop import PROCESS, Loop, Process
 
@@ -78,7 +79,11 @@ class Child(Process):
             self._early.append(message)
 
     async def _run(self, begin: Any) -> None:
-        ended = await child_main._Running(self, self, begin, self._parent.app.find(begin.lease.kind)).run()
+        task = self._parent.app.find(begin.lease.kind)
+        try:
+            ended = await child_main._Running(self, self, begin, task).run()
+        except FlowFabricError as error:  # as `child_main.main` does
+            ended = link.Unloadable(error.message)
         self._end_attempt()
         self.sendall(link.pack(ended))
 
