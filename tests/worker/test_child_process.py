@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from structlog.testing import capture_logs
 
 from flowfabric.client.http import HttpStores
 from flowfabric.contract.attempt import AttemptList
 from flowfabric.contract.backend import Backend
-from flowfabric.contract.errors import Misuse
+from flowfabric.contract.errors import ExecutionNotActive, LeaseExpired, Misuse
 from flowfabric.contract.execution import ExecutionCancel, ResultCompleted, ResultFailed
 from flowfabric.contract.signal import SignalDecide
 from flowfabric.contract.states import CancelSource, PublicState
@@ -77,6 +78,13 @@ async def goes_on(ctx: Context) -> bool:
 
 
 @app.task(process=True)
+async def writes_and_rests(ctx: Context) -> str:
+    await ctx.stream("a line")
+    await ctx.sleep("rest", "1s")
+    return "rested"
+
+
+@app.task(process=True)
 def stays(folder: str) -> None:
     """Start a process of one's own, say who runs, and never return."""
     child = subprocess.Popen(["sleep", "600"])
@@ -131,6 +139,28 @@ async def test_a_handler_waits_and_tells_others_where_to_answer(
         await stores.close()
     assert isinstance(result, ResultCompleted) and result.result is not None
     assert result.result.data.decode() == f'"{url}/v1/signals"'
+
+
+@pytest.mark.parametrize("refusal", [LeaseExpired, ExecutionNotActive])
+async def test_a_lease_that_is_lost_after_the_handler_fails_nothing(
+    backend: Backend, rig: Rig, monkeypatch: pytest.MonkeyPatch, refusal: type[Exception]
+) -> None:
+    """The process drops the attempt, as a worker does, and the next lease goes on."""
+    monkeypatch.setenv("FF_WAITPOINT_HMAC_SECRET", "s" * 32)
+    store, refused = backend.step.store, []
+
+    async def refuse_once(command: Any) -> Any:
+        if refused:
+            return await store(command)
+        refused.append(command)
+        raise refusal
+
+    monkeypatch.setattr(backend.step, "store", refuse_once)
+    with capture_logs() as logs:
+        async with Worker(backend, app, lease_ttl=1):
+            result = await outcome(rig, await rig.submit(writes_and_rests))
+    assert refused and isinstance(result, ResultCompleted)
+    assert "process_lost" not in [each["event"] for each in logs]
 
 
 async def test_a_handler_knows_that_it_goes_on(
