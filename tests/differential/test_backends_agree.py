@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -11,6 +12,7 @@ from hypothesis import given, settings, strategies as st
 
 from flowfabric import backends
 from flowfabric.backends.clock import ManualClock
+from flowfabric.backends.composed.presence import Presence
 from tests.conformance.conftest import OTHER_STORES, SLOW_STORES, emptied
 from tests.conformance.scripts import SCRIPTS, Step
 from tests.conformance.world import START_MS, World
@@ -26,7 +28,9 @@ async def _transcript(url: str, steps: list[Step], required: tuple[str, ...]) ->
     backend = await backends.connect(url, clock=clock, partitions=ONE_PARTITION, retention_ms=86_400_000)
     try:
         transcript = Transcript(World(backend, clock), required)
-        await transcript.run(steps)
+        # Claims count as heartbeats by the real clock, in code that all stores share.
+        with patch.object(Presence, "notice"):
+            await transcript.run(steps)
         report = await backend.maintenance.fsck()
         assert not report.findings, report.findings
         return transcript.lines

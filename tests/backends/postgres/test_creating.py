@@ -12,7 +12,7 @@ import pytest
 from flowfabric.backends.clock import ManualClock
 from flowfabric.backends.postgres import shapes
 from flowfabric.backends.postgres.backend import PostgresBackend
-from flowfabric.backends.postgres.create import CREATE
+from flowfabric.backends.postgres.create import CREATE, Creator
 from flowfabric.backends.postgres.shapes import CHUNK
 from flowfabric.contract import ids, limits
 from flowfabric.contract.errors import IdempotencyConflict
@@ -256,7 +256,7 @@ async def test_a_known_id_gives_its_new_key_back(store: PostgresBackend) -> None
 
 async def test_a_create_that_was_carried_out_unheard_is_created(store: PostgresBackend) -> None:
     """A create whose first sending was carried out answers `created` to the second: nobody else knows its id."""
-    creator: Any = store._creator
+    creator: Any = Creator(store_of(store), store._catalog)
     await store_of(store).calls.now_ms()
     prepared = creator._prepare(item(idempotency_key="key", input=LARGE), None)
     rows = [await store_of(store).calls.hot(CREATE, prepared.values, None) for _ in range(2)]
