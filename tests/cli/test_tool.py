@@ -69,10 +69,10 @@ def _after_submit(arguments: list[str], result: str, before: str = "") -> str:
 
 def test_submit_to_a_store_loads_no_logging_and_no_http(tmp_path: Path) -> None:
     """A submit to SQLite imports none of the libraries that would double its time."""
-    loaded = (
-        "{'aiohttp', 'rich', 'structlog'} & set(sys.modules), 'flowfabric.backends.sqlite' in sys.modules"
-    )
-    assert _after_submit(["--store", f"sqlite:///{tmp_path}/work.db"], loaded) == "set() True"
+    # Old versions of typer import rich themselves.
+    before = "import typer; slow = {'aiohttp', 'structlog', *({'rich'} - set(sys.modules))}"
+    loaded = "slow & set(sys.modules), 'flowfabric.backends.sqlite' in sys.modules"
+    assert _after_submit(["--store", f"sqlite:///{tmp_path}/work.db"], loaded, before) == "set() True"
 
 
 @pytest.mark.parametrize(
