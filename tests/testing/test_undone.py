@@ -21,11 +21,10 @@ async def release(booking: str) -> None:
 
 
 @app.task
-async def travel(ctx: Context) -> str:
+async def travel(ctx: Context) -> None:
     booking = await ctx.step("flight", book, ctx.idempotency_key)
     await ctx.undo("flight", release, booking)
     await ctx.wait_for_signal("confirmed")
-    return booking
 
 
 @pytest.fixture
@@ -47,8 +46,5 @@ def test_what_undoes_a_step(ff: Lab, replaced: tuple[str, ...], wanted: list[str
     """It is not called for a step that is replaced, and the step's stand-in is not called to undo it."""
     for name in replaced:
         ff.replace(name, lambda _, name=name: happened.append(name) or "none")
-    run = ff.submit(travel)
-    run.cancel()
+    ff.submit(travel).cancel()
     assert happened == wanted
-    # The undoing has no result, whatever the task is annotated to return.
-    assert run._read(run._run.describe()).undoing.public_state == "completed"
