@@ -16,8 +16,7 @@ from pathlib import Path
 import pytest
 
 import flowfabric as flowfabric_package
-from flowfabric.cli.source import AppSource
-from flowfabric.cli.watching import Watch
+from flowfabric.cli.source import AppSource, Watch
 from flowfabric.worker.loading import AppBroken
 from tests.cli.running import APP, Dev, answer, dev, environment, flowfabric
 

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import sys
 import time
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 import typer
 from msgspec.structs import replace
 
-from flowfabric.cli import many, output
-from flowfabric.cli.command import Session, connected
+from flowfabric.cli import output
+from flowfabric.cli.command import Body, Session
 from flowfabric.cli.identify import resolve, short
 from flowfabric.cli.listing import LIMIT_DEFAULT, Kind, NamespaceName
-from flowfabric.cli.options import Cursor, Id, Limit, argument, option
+from flowfabric.cli.options import Cursor, Id, Limit, Yes, argument, milliseconds, option
 from flowfabric.cli.reading import JSON_TYPE, read_payload
 from flowfabric.contract import ids, limits
 from flowfabric.contract.approval_links import LinkRevoke
@@ -45,15 +45,6 @@ ABOUT_SHOWN: Final = 60
 Key = Annotated[str | None, argument("[KEY]", "The name of the question, if the run asks several.")]
 Reason = Annotated[str, option("--reason TEXT", "The run gets it.")]
 As = Annotated[str, option("--as NAME", "The person who decides, where the server's tokens have no names.")]
-
-
-def add(app: typer.Typer, panel: str) -> None:
-    """Add the commands."""
-    app.command("approvals", rich_help_panel=panel)(connected(approvals))
-    app.command("approve", rich_help_panel=panel)(connected(approve))
-    app.command("reject", rich_help_panel=panel)(connected(reject))
-    app.command("link", rich_help_panel=panel)(connected(link))
-    app.command("signal", rich_help_panel=panel)(connected(signal))
 
 
 async def approvals(
@@ -109,28 +100,52 @@ def _waiting_for_outside(page: SuspensionPage) -> list[SuspensionInfo]:
     return [info for info in found if info.waitpoints or info.timeout_at_ms is None]
 
 
-async def approve(
-    session: Session,
-    execution_id: Id,
-    key: Key = None,
-    reason: Reason = "",
-    name: As = "",
-    yes: many.Yes = False,
-) -> None:
-    """Approve what a run asks, after showing it."""
-    await _decide(session, execution_id, key, "approved", reason, name, yes=yes)
+def _deciding(verb: str, decision: str) -> Body:
+    """Return the command that sends this decision."""
+
+    async def decide(
+        session: Session,
+        execution_id: Id,
+        key: Key = None,
+        reason: Reason = "",
+        name: As = "",
+        yes: Yes = False,
+    ) -> None:
+        from flowfabric.client.answering import choose, decided_before, send
+
+        client = await session.client()
+        whole = await resolve(client, execution_id)
+        waitpoint = await choose(client.stores, whole, key)
+        if waitpoint.digest:
+            waitpoint, about = await _read_about(client, whole, waitpoint)
+            if about is not None:
+                output.note(
+                    printable(f"{waitpoint.key}: {output.value_text(about.data, about.content_type)}")
+                )
+        if (
+            not yes
+            and sys.stdin.isatty()
+            and not typer.confirm(f"{verb} {printable(waitpoint.key)}?", err=True)
+        ):
+            output.note("nothing was decided")
+            return
+        payload = Payload(msgspec.json.encode(reason or None), JSON_TYPE)
+        reply = await send(client.stores, whole, waitpoint, decision, payload, name or CLI)
+        if not session.as_json and not (isinstance(reply, SignalAccepted) and reply.resumed):
+            person = await decided_before(client.stores, whole, reply.signal_id)
+            if person is not None:
+                warning = f"{person} had {decision} {waitpoint.key} before, and counts once: somebody else decides, too"
+                output.line(printable(f"{short(whole)}: {warning}"))
+                output.note("next: `flowfabric approvals` shows who has approved, and how many have to")
+                return
+        _show_delivery(session, whole, f"{waitpoint.key} is {decision}", reply)
+
+    decide.__doc__ = f"{verb.capitalize()} what a run asks, after showing it."
+    return decide
 
 
-async def reject(
-    session: Session,
-    execution_id: Id,
-    key: Key = None,
-    reason: Reason = "",
-    name: As = "",
-    yes: many.Yes = False,
-) -> None:
-    """Reject what a run asks, after showing it."""
-    await _decide(session, execution_id, key, "rejected", reason, name, yes=yes)
+approve = _deciding("approve", "approved")
+reject = _deciding("reject", "rejected")
 
 
 async def link(
@@ -146,7 +161,6 @@ async def link(
     """Print a link to a page where somebody approves or rejects what a run asks, once, without an account."""
     from flowfabric.client.answering import choose
     from flowfabric.client.approving import link_at
-    from flowfabric.client.durations import milliseconds
 
     client = await session.client()
     whole = await resolve(client, execution_id)
@@ -194,44 +208,6 @@ async def signal(
         output.note(printable(f"it is kept for later: {hint}"))
 
 
-async def _decide(
-    session: Session,
-    text: str,
-    key: str | None,
-    decision: Literal["approved", "rejected"],
-    reason: str,
-    name: str,
-    *,
-    yes: bool,
-) -> None:
-    from flowfabric.client.answering import choose, decided_before, send
-
-    client = await session.client()
-    whole = await resolve(client, text)
-    waitpoint = await choose(client.stores, whole, key)
-    if waitpoint.digest:
-        waitpoint, about = await _read_about(client, whole, waitpoint)
-        if about is not None:
-            output.note(printable(f"{waitpoint.key}: {output.value_text(about.data, about.content_type)}"))
-    if not yes and sys.stdin.isatty():
-        verb = {"approved": "approve", "rejected": "reject"}[decision]
-        if not typer.confirm(f"{verb} {printable(waitpoint.key)}?", err=True):
-            output.note("nothing was decided")
-            return
-    payload = Payload(msgspec.json.encode(reason or None), JSON_TYPE)
-    reply = await send(client.stores, whole, waitpoint, decision, payload, name or CLI)
-    if not session.as_json and not (isinstance(reply, SignalAccepted) and reply.resumed):
-        person = await decided_before(client.stores, whole, reply.signal_id)
-        if person is not None:
-            warning = (
-                f"{person} had {decision} {waitpoint.key} before, and counts once: somebody else decides, too"
-            )
-            output.line(printable(f"{short(whole)}: {warning}"))
-            output.note("next: `flowfabric approvals` shows who has approved, and how many have to")
-            return
-    _show_delivery(session, whole, f"{waitpoint.key} is {decision}", reply)
-
-
 async def _read_about(
     client: Client, execution_id: ExecutionId, waitpoint: WaitpointInfo
 ) -> tuple[WaitpointInfo, Payload | None]:
@@ -259,7 +235,7 @@ async def _rows(client: Client, info: SuspensionInfo) -> list[dict[str, Any]]:
     if not info.waitpoints:
         nothing = {"key": None, "waitpoint_id": None, "until_ms": None, "digest": "", "about": None}
         return [{**common, **nothing, "needed": 0, "approved_by": []}]
-    approved = await _approved(client, info)
+    approved = await _read_approvers(client, info)
     rows: list[dict[str, Any]] = []
     for waitpoint in info.waitpoints:
         about: str | None = None
@@ -268,8 +244,8 @@ async def _rows(client: Client, info: SuspensionInfo) -> list[dict[str, Any]]:
                 _, payload = await _read_about(client, info.execution_id, waitpoint)
             except (ExecutionNotFound, WaitpointNotFound):
                 continue
-            else:
-                about = _text(payload)
+            if payload is not None:
+                about = output.value_text(payload.data, payload.content_type)
         rows.append(
             {
                 **common,
@@ -285,7 +261,7 @@ async def _rows(client: Client, info: SuspensionInfo) -> list[dict[str, Any]]:
     return rows
 
 
-async def _approved(client: Client, info: SuspensionInfo) -> dict[str, list[str]]:
+async def _read_approvers(client: Client, info: SuspensionInfo) -> dict[str, list[str]]:
     """Return the approvers so far, by the waitpoints' keys."""
     found: dict[str, list[str]] = {}
     if not any(waitpoint.signals for waitpoint in info.waitpoints):
@@ -300,10 +276,6 @@ async def _approved(client: Client, info: SuspensionInfo) -> dict[str, list[str]
         if signal.name == "approved" and shown not in people:
             people.append(shown)
     return found
-
-
-def _text(payload: Payload | None) -> str | None:
-    return None if payload is None else output.value_text(payload.data, payload.content_type)
 
 
 def _in_short(about: str | None) -> str:

@@ -5,22 +5,15 @@ from __future__ import annotations
 import time
 from typing import Annotated
 
-import typer
-
 from flowfabric.cli import output
-from flowfabric.cli.command import Session, connected
+from flowfabric.cli.command import Session
 from flowfabric.cli.listing import LIMIT_DEFAULT
-from flowfabric.cli.options import Limit, option
+from flowfabric.cli.options import Limit, milliseconds, option
 from flowfabric.contract import limits
 from flowfabric.contract.audit import AuditList
 from flowfabric.contract.paging import read_up_to
 
 Text = str | None
-
-
-def add(app: typer.Typer, panel: str) -> None:
-    """Add the command."""
-    app.command("audit", rich_help_panel=panel)(connected(audit))
 
 
 async def audit(
@@ -32,7 +25,6 @@ async def audit(
     limit: Limit = LIMIT_DEFAULT,
 ) -> None:
     """Show the changes made through a server, newest first. With --json: one line for each, for other programs."""
-    from flowfabric.client.durations import milliseconds
 
     from_ms = time.time_ns() // 1_000_000 - milliseconds(since, "--since") if since else 0
     client = await session.client()

@@ -11,13 +11,12 @@ from contextlib import aclosing, asynccontextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
-import typer
 
 from flowfabric.cli import output
-from flowfabric.cli.command import Session, connected
+from flowfabric.cli.command import Session
 from flowfabric.cli.exits import WorkFailed
 from flowfabric.cli.identify import resolve, short
-from flowfabric.cli.options import Id, Timeout, option
+from flowfabric.cli.options import Id, Timeout, milliseconds, option
 from flowfabric.cli.reading import JSON_TYPE
 from flowfabric.contract import limits
 from flowfabric.contract.attempt import AttemptReadLog
@@ -52,13 +51,6 @@ ANSWER_WITHIN_S: Final = 5.0
 LOOK_EVERY_S: Final = 1.0
 LINE_EVERY_S: Final = 5.0
 """Where lines stay, as in a log, there is one no more often than this."""
-
-
-def add(app: typer.Typer, panel: str) -> None:
-    """Add the commands."""
-    app.command("tail", rich_help_panel=panel)(connected(tail))
-    app.command("wait", rich_help_panel=panel)(connected(wait))
-    app.command("logs", rich_help_panel=panel)(connected(logs))
 
 
 async def tail(
@@ -155,7 +147,6 @@ async def follow(
     waits: bool = True,
     timeout: str | None = None,
 ) -> None:
-    from flowfabric.client.durations import milliseconds
     from flowfabric.client.errors import ResultTimeout
 
     limit_s = None if timeout is None else milliseconds(timeout, "--timeout") / 1_000
@@ -226,14 +217,11 @@ async def finish(
 
     async with showing_progress(session, client, execution_id):
         end = await _end(client, execution_id, timeout)
-    if session.as_json:
-        if not quiet:
-            output.document(wire.encode_reply(OPERATIONS["execution.read_result"], end))
-    elif isinstance(end, ResultCompleted):
-        if not quiet and end.result is not None:
-            output.payload(end.result.data, end.result.content_type)
-        return 0
+    if session.as_json and not quiet:
+        output.document(wire.encode_reply(OPERATIONS["execution.read_result"], end))
     if isinstance(end, ResultCompleted):
+        if not (quiet or session.as_json) and end.result is not None:
+            output.payload(end.result.data, end.result.content_type)
         return 0
     if isinstance(end, ResultFailed) and end.category == MEMBER_FAILED:
         end = await explained(client.stores, execution_id, end)
@@ -242,7 +230,6 @@ async def finish(
 
 async def _end(client: Client, execution_id: ExecutionId, timeout: str | None) -> ResultUnion:
     """Wait for the end, with a time limit also while a server that has answered is away."""
-    from flowfabric.client.durations import milliseconds
     from flowfabric.client.errors import ResultTimeout
     from flowfabric.client.merged_results import read_result
 
@@ -342,15 +329,10 @@ async def _watch(client: Client, execution_id: ExecutionId) -> None:
 
 
 async def _members(client: Client, flow_id: ExecutionId) -> str:
-    from flowfabric.cli.flow_lines import counted
+    from flowfabric.cli.flow_lines import counts_text
 
     flow = await client.stores.flow.describe(FlowDescribe(flow_id=flow_id))
-    return f"members: {counted(flow.counts)}" if flow.counts else ""
-
-
-def _is_open(snapshot: ExecutionSnapshot) -> bool:
-    """Say whether it takes more than time."""
-    return snapshot.waiting is not None and snapshot.waiting.reason == "blocked"
+    return f"members: {counts_text(flow.counts)}" if flow.counts else ""
 
 
 def _describe(snapshot: ExecutionSnapshot) -> str:
@@ -358,7 +340,10 @@ def _describe(snapshot: ExecutionSnapshot) -> str:
         name, blocking = short(snapshot.execution_id), snapshot.state_vector.blocking_reason
         if blocking is BlockingReason.WAITING_FOR_APPROVAL:
             return f"it waits for a person: `flowfabric approve {name}`, or reject"
-        if blocking is BlockingReason.WAITING_FOR_SIGNAL and _is_open(snapshot):
+        is_blocked = (
+            snapshot.waiting is not None and snapshot.waiting.reason == "blocked"
+        )  # time alone will not help
+        if blocking is BlockingReason.WAITING_FOR_SIGNAL and is_blocked:
             return f"it waits for a signal: `flowfabric describe {name}` names it"
     elif snapshot.progress is not None and (text := output.progress_text(snapshot.progress)):
         return text

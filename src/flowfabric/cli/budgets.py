@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Annotated, Any
 
-import typer
-
 from flowfabric.cli import limiting, output
-from flowfabric.cli.command import Session, connected
+from flowfabric.cli.command import Session
 from flowfabric.cli.limiting import Tenant
-from flowfabric.cli.options import argument, option
+from flowfabric.cli.options import argument, milliseconds, option
 from flowfabric.contract.budget import (
     BudgetById,
     BudgetChange,
@@ -40,19 +38,6 @@ Zone = Annotated[str, option("--timezone", "The time zone of --reset; UTC unless
 OnHard = Annotated[str, option("--on-hard-limit", "For runs without room: wait, fail or ask.")]
 
 
-def add(app: typer.Typer, panel: str) -> None:
-    """Add the commands."""
-    group = typer.Typer(help="Define budgets, raise them, see what was spent.", no_args_is_help=True)
-    group.command("create")(connected(create))
-    group.command("change")(connected(change))
-    group.command("describe")(connected(describe))
-    group.command("list")(connected(list_budgets))
-    group.command("reset")(connected(reset))
-    group.command("usage")(connected(usage))
-    group.command("delete")(connected(delete))
-    app.add_typer(group, name="budget", rich_help_panel=panel)
-
-
 def amounts(texts: Iterable[str] | None, option: str) -> dict[str, int]:
     """Read amounts by dimension, such as `tokens=1000`.
 
@@ -69,7 +54,7 @@ def amounts(texts: Iterable[str] | None, option: str) -> dict[str, int]:
     return found
 
 
-def _listed(by_dimension: dict[str, int]) -> str:
+def _amounts_text(by_dimension: dict[str, int]) -> str:
     return ", ".join(f"{dimension} {amount:,}" for dimension, amount in by_dimension.items()) or "-"
 
 
@@ -78,10 +63,10 @@ def _rows(status: BudgetStatus) -> list[tuple[str, str]]:
     return [
         ("budget", status.budget_id),
         ("counts per", status.per),
-        ("hard limit", _listed(status.hard)),
-        ("soft limit", _listed(status.soft)),
-        ("used", _listed(status.used)),
-        ("reserved", _listed(status.reserved)),
+        ("hard limit", _amounts_text(status.hard)),
+        ("soft limit", _amounts_text(status.soft)),
+        ("used", _amounts_text(status.used)),
+        ("reserved", _amounts_text(status.reserved)),
         ("reserved for", limiting.holders(status.holders)),
         ("resets", _resets(status)),
         ("next reset", output.instant(reset_at_ms) if reset_at_ms is not None else ""),
@@ -105,7 +90,6 @@ def _reset_fields(reset_every: str, reset: str, timezone: str) -> dict[str, Any]
 
     Raises: `Misuse`.
     """
-    from flowfabric.client.durations import milliseconds
     from flowfabric.client.limits import reset_fields
 
     if reset_every and (reset or timezone):
@@ -192,14 +176,20 @@ async def reset(
     await limiting.show(session, "budget.reset", command, _rows)
 
 
-async def list_budgets(session: Session, namespace: Tenant = "default") -> None:
+async def list_(session: Session, namespace: Tenant = "default") -> None:
     """List budgets with what is used of them."""
     page = await (await session.client()).stores.budget.list(BudgetList(namespace=Namespace(namespace)))
     session.show_table(
         page,
         ("BUDGET", "HARD LIMIT", "USED", "RESERVED", "PER"),
         [
-            (each.budget_id, _listed(each.hard), _listed(each.used), _listed(each.reserved), each.per)
+            (
+                each.budget_id,
+                _amounts_text(each.hard),
+                _amounts_text(each.used),
+                _amounts_text(each.reserved),
+                each.per,
+            )
             for each in page.budgets
         ],
         empty="no budgets yet: `flowfabric budget create openai --hard tokens=100000`",
@@ -225,8 +215,8 @@ async def usage(
         [
             (
                 output.instant(int(each.name)) if by == "time" else each.name or "-",
-                _listed(each.used),
-                _listed(each.reserved),
+                _amounts_text(each.used),
+                _amounts_text(each.reserved),
                 output.instant(each.last_at_ms),
             )
             for each in page.spent

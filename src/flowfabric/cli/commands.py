@@ -1,6 +1,7 @@
 """The commands of `flowfabric`: the module, panel and summary of each, and the help page that lists them.
 
-This is all that `flowfabric --help` needs. A test holds the summaries to the commands' own help.
+This is all that `flowfabric --help` needs, and `root` registers the commands by it.
+A test holds the summaries to the commands' own help.
 """
 
 from __future__ import annotations
@@ -32,26 +33,39 @@ EPILOG: Final = (
 
 
 class Command(NamedTuple):
-    """A command, or a group of them."""
+    """A command, or a group of them. Each is the module's coroutine of the same name; `list` is `list_`."""
 
     module: str
     panel: str
     summary: str
+    verbs: str = ""
+    """The commands of a group."""
+    is_plain: bool = False
+    """It needs no connection."""
+    stays: bool = False
+    """It runs for long, and on the faster event loop."""
 
 
 COMMANDS: Final[Mapping[str, Command]] = {
-    "new": Command("scaffold", BEGIN, "Make a small project that works at once: an app, a test, a README."),
+    "new": Command(
+        "scaffold", BEGIN, "Make a small project that works at once: an app, a test, a README.", is_plain=True
+    ),
     "dev": Command(
         "develop",
         BEGIN,
         "Run server, engine and worker of an app in one process, and reload the app when its files change.",
+        is_plain=True,
+        stays=True,
     ),
     "check": Command(
         "checking", BEGIN, "Say, before a deploy, whether runs that wait would go on with this code."
     ),
     "serve": Command("serving", RUN, "Run a server for a store until SIGTERM or Ctrl-C."),
     "worker": Command(
-        "serving", RUN, "Run an app's tasks against a server or a store, until SIGTERM or Ctrl-C, then drain."
+        "serving",
+        RUN,
+        "Run an app's tasks against a server or a store, until SIGTERM or Ctrl-C, then drain.",
+        stays=True,
     ),
     "submit": Command("submitting", WORK, "Submit a task and print the id of its run."),
     "tail": Command(
@@ -98,21 +112,43 @@ COMMANDS: Final[Mapping[str, Command]] = {
         "Send a signal to a run, or a message to its inbox; it is kept if the run does not wait for it yet.",
     ),
     "mcp": Command(
-        "assisting",
+        "tool",
         WORK,
         "Give an assistant tools that start, watch, explain and approve runs, over standard input and output.",
+        stays=True,
     ),
-    "watch": Command("feed", WORK, "Show changes of runs as they happen, until Ctrl-C."),
+    "watch": Command("feed", WORK, "Show changes of runs as they happen, until Ctrl-C.", stays=True),
     "workflow": Command(
-        "flows", WORK, "Tasks that depend on each other: submit them, watch them, let them go on."
+        "flows",
+        WORK,
+        "Tasks that depend on each other: submit them, watch them, let them go on.",
+        "submit list describe watch cancel rerun",
     ),
     "schedule": Command(
-        "schedules", OPERATE, "Run tasks by the clock: set a schedule, pause it, run it now."
+        "schedules",
+        OPERATE,
+        "Run tasks by the clock: set a schedule, pause it, run it now.",
+        "list describe set pause resume trigger delete",
     ),
-    "queue": Command("lanes", OPERATE, "Look at queues; pause, resume, drain or disable one."),
-    "budget": Command("budgets", OPERATE, "Define budgets, raise them, see what was spent."),
-    "quota": Command("quotas", OPERATE, "Limit how many runs go on at once, and how many start in a period."),
-    "workers": Command("workers", OPERATE, "Look at workers; declare one dead."),
+    "queue": Command(
+        "lanes",
+        OPERATE,
+        "Look at queues; pause, resume, drain or disable one.",
+        "list pause resume drain disable limit",
+    ),
+    "budget": Command(
+        "budgets",
+        OPERATE,
+        "Define budgets, raise them, see what was spent.",
+        "create change describe list reset usage delete",
+    ),
+    "quota": Command(
+        "quotas",
+        OPERATE,
+        "Limit how many runs go on at once, and how many start in a period.",
+        "create change describe list pause delete",
+    ),
+    "workers": Command("workers", OPERATE, "Look at workers; declare one dead.", "list mark-dead"),
     "versions": Command(
         "versions",
         OPERATE,
@@ -124,16 +160,21 @@ COMMANDS: Final[Mapping[str, Command]] = {
         OPERATE,
         "Write finished runs, with inputs, results, tokens and cost, while the store is in use.",
     ),
-    "token": Command("tokens", OPERATE, "Make tokens that let people and programs use a server."),
-    "notice": Command("notices", OPERATE, "Notices by webhook: the latest ones, and a test."),
-    "migrate": Command("migrating", OPERATE, "Upgrade a store to this version, or make one."),
+    "token": Command(
+        "tokens", OPERATE, "Make tokens that let people and programs use a server.", "new", is_plain=True
+    ),
+    "notice": Command("notices", OPERATE, "Notices by webhook: the latest ones, and a test.", "list test"),
+    "migrate": Command("migrating", OPERATE, "Upgrade a store to this version, or make one.", is_plain=True),
     "admin": Command(
         "admin", OPERATE, "Check, back up and restore a store; carry out any operation by its name."
     ),
     "completion": Command(
-        "tool", TOOL, "Print the completion script of a shell: `source <(flowfabric completion bash)`."
+        "tool",
+        TOOL,
+        "Print the completion script of a shell: `source <(flowfabric completion bash)`.",
+        is_plain=True,
     ),
-    "version": Command("tool", TOOL, "Print the version of FlowFabric, Python and SQLite."),
+    "version": Command("tool", TOOL, "Print the version of FlowFabric, Python and SQLite.", is_plain=True),
 }
 
 

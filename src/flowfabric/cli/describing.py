@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
+import shlex
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
-import typer
 
 from flowfabric.cli import output
-from flowfabric.cli.command import Session, connected
+from flowfabric.cli.command import Session
 from flowfabric.cli.identify import resolve, short
 from flowfabric.cli.options import Id
-from flowfabric.cli.suspended import with_steps
 from flowfabric.contract.attempt import AttemptInfo, AttemptList
+from flowfabric.contract.errors import FlowFabricError
 from flowfabric.contract.execution import (
     Blocker,
     ExecutionDescribe,
@@ -21,22 +21,20 @@ from flowfabric.contract.execution import (
     ExecutionReadResult,
     ExecutionSnapshot,
     ResultCompleted,
-    Waiting,
 )
 from flowfabric.contract.ids import DEFAULT_NAMESPACE
 from flowfabric.contract.limit import Held
 from flowfabric.contract.merged import parts_in
 from flowfabric.contract.payloads import Payload
-from flowfabric.contract.relations import FLOW_LANE
-from flowfabric.contract.states import FailureClass, PublicState
+from flowfabric.contract.relations import FLOW_LANE, called_by
+from flowfabric.contract.states import BlockingReason, FailureClass, PublicState
+from flowfabric.contract.step import Journal, StepInfo, StepList
+from flowfabric.contract.suspension import WaitpointInfo
 
 if TYPE_CHECKING:
     from flowfabric.client.facade import Client
 
-
-def add(app: typer.Typer, panel: str) -> None:
-    """Add the command."""
-    app.command("describe", rich_help_panel=panel)(connected(describe))
+STEPS_SHOWN: Final = 10
 
 
 async def describe(session: Session, execution_id: Id) -> None:
@@ -54,7 +52,7 @@ async def describe(session: Session, execution_id: Id) -> None:
     facts = _facts(
         snapshot, traceback=_traceback(snapshot, attempts), payloads=await _payloads(client, snapshot)
     )
-    facts = await with_steps(client, snapshot, facts)
+    facts = await _with_steps(client, snapshot, facts)
     output.fields([(name, value) for name, value in facts if value])
     if attempts:
         output.line("")
@@ -122,7 +120,7 @@ def _facts(
     snapshot: ExecutionSnapshot, *, traceback: str, payloads: list[tuple[str, str]]
 ) -> list[tuple[str, str]]:
     now_ms = time.time_ns() // 1_000_000
-    vector = snapshot.state_vector
+    vector, failure = snapshot.state_vector, snapshot.failure
     is_flow = snapshot.lane == FLOW_LANE
     unknown = "" if snapshot.kind_known or is_flow else "  (announced by no worker when it was created)"
     return [
@@ -130,10 +128,10 @@ def _facts(
         ("workflow" if is_flow else "task", snapshot.kind + unknown),
         ("state", f"{snapshot.public_state.value}  ({vector.lifecycle_phase}, {vector.attempt_state})"),
         *_why(snapshot, now_ms),
-        ("failure", _failure(snapshot)),
+        ("failure", f"{failure.failure_class}/{failure.category}: {failure.message}" if failure else ""),
         ("traceback", traceback),
-        ("cancelled", _cancelled(snapshot)),
-        ("undone", _undone(snapshot)),
+        ("cancelled", _cancel_text(snapshot)),
+        ("undone", _undo_text(snapshot)),
         ("progress", _progress(snapshot, now_ms)),
         *payloads,
         ("queue", "" if is_flow else f"{snapshot.lane}  (priority {snapshot.priority})"),
@@ -143,10 +141,7 @@ def _facts(
         ("tags", ", ".join(f"{key}={value}" for key, value in sorted(snapshot.tags.items()))),
         ("key", snapshot.idempotency_key or ""),
         ("creator", snapshot.creator),
-        (
-            "created",
-            f"{output.instant(snapshot.created_at_ms)}  ({output.ago(snapshot.created_at_ms, now_ms)})",
-        ),
+        ("created", _at(snapshot.created_at_ms, now_ms)),
         ("started", _at(snapshot.started_at_ms, now_ms)),
         ("ended", _at(snapshot.completed_at_ms, now_ms)),
         ("not before", _at(snapshot.not_before_ms, now_ms)),
@@ -158,7 +153,7 @@ def _facts(
     ]
 
 
-def _undone(snapshot: ExecutionSnapshot) -> str:
+def _undo_text(snapshot: ExecutionSnapshot) -> str:
     """Say how far it is undone what a run did that has failed, and what helps."""
     undoing = snapshot.undoing
     if undoing is None:
@@ -199,7 +194,9 @@ def _why(snapshot: ExecutionSnapshot, now_ms: int) -> list[tuple[str, str]]:
         "waiting_children": "wait for what it depends on",
         "reclaim_grace": "wait: another worker can claim it after the grace",
     }
-    step = _at_limits(waiting, tenant) if waiting.limits else steps[waiting.reason]
+    step = (
+        "; ".join(dict.fromkeys(at_limit(held, tenant) for held in waiting.limits)) or steps[waiting.reason]
+    )
     if waiting.blocker is not None:
         step = _for_blocker(waiting.blocker)
     return [("waits", f"{waiting.message}{until}{missing}"), ("what helps", step)]
@@ -214,11 +211,6 @@ def _for_blocker(blocker: Blocker) -> str:
             return f"flowfabric queue resume {blocker.lane}"
         case _:
             return f"`flowfabric describe {short(blocker.execution_id)}` shows it"
-
-
-def _at_limits(waiting: Waiting, tenant: str) -> str:
-    """Return what helps at each limit that holds it back."""
-    return "; ".join(dict.fromkeys(at_limit(held, tenant) for held in waiting.limits))
 
 
 def at_limit(held: Held, tenant: str) -> str:
@@ -242,14 +234,7 @@ def at_limit(held: Held, tenant: str) -> str:
             return f"`flowfabric {held.concept} create {held.name} {limit}{tenant}`"
 
 
-def _failure(snapshot: ExecutionSnapshot) -> str:
-    if snapshot.failure is None:
-        return ""
-    failure = snapshot.failure
-    return f"{failure.failure_class}/{failure.category}: {failure.message}"
-
-
-def _cancelled(snapshot: ExecutionSnapshot) -> str:
+def _cancel_text(snapshot: ExecutionSnapshot) -> str:
     if snapshot.cancelled_by is None:
         return ""
     return f"by {snapshot.cancelled_by}" + (f": {snapshot.cancel_reason}" if snapshot.cancel_reason else "")
@@ -306,3 +291,79 @@ def _show_attempts(attempts: tuple[AttemptInfo, ...]) -> None:
         ],
         empty="",
     )
+
+
+# Steps and waits -------------------------------------------------------------------------------------------------
+
+
+async def _with_steps(
+    client: Client, snapshot: ExecutionSnapshot, facts: list[tuple[str, str]]
+) -> list[tuple[str, str]]:
+    """Return the names and values of `describe`, with what the run keeps and, if it is suspended, waits for."""
+    if snapshot.current_attempt is None:
+        return facts
+    is_suspended = snapshot.public_state is PublicState.SUSPENDED
+    try:
+        journal = await client.stores.step.list(StepList(execution_id=snapshot.execution_id))
+    except FlowFabricError:
+        if is_suspended:
+            raise
+        return facts  # a server of before there were steps
+    found = facts
+    beside: list[tuple[str, str]] = []
+    says_all = snapshot.waiting is not None and snapshot.waiting.reason in ("waiting_children", "delayed")
+    if is_suspended and not says_all:
+        found = [fact for fact in facts if fact[0] not in ("waits", "what helps")]
+        beside = _waits(snapshot, journal)
+    early = [each for each in journal.waitpoints if each.is_early]
+    if early:
+        beside.append(("told early", ", ".join(f"{each.key} ({each.signals:,})" for each in early)))
+    steps = tuple(step for step in journal.steps if not step.is_note)
+    if steps:
+        beside.append(("finished", _steps(steps)))
+    after = [name for name, _ in found].index("state") + 1
+    return [*found[:after], *beside, *found[after:]]
+
+
+def _waits(snapshot: ExecutionSnapshot, journal: Journal) -> list[tuple[str, str]]:
+    now_ms = time.time_ns() // 1_000_000
+    over = {step.name for step in journal.steps}
+    open_ones = [
+        each
+        for each in journal.waitpoints
+        if not each.is_early
+        and each.key not in over
+        and (each.expires_at_ms is None or each.expires_at_ms > now_ms)
+    ]
+    name = short(snapshot.execution_id)
+    facts = [("waits", "\n".join(_waitpoint(each, now_ms) for each in open_ones) or "an operator")]
+    asks = snapshot.state_vector.blocking_reason is BlockingReason.WAITING_FOR_APPROVAL
+    signalled = next(
+        (each.key for each in open_ones if each.expires_at_ms is None and called_by(each.key) is None), None
+    )
+    if any(each.digest for each in open_ones) or (asks and open_ones):
+        facts.append(("what helps", f"flowfabric approve {name}, or reject {name}"))
+    elif signalled is not None:
+        facts.append(("what helps", f"flowfabric signal {name} {shlex.quote(signalled)}"))
+    elif not open_ones:
+        facts.append(("what helps", f"flowfabric admin suspension resume --execution-id {name}"))
+    return facts
+
+
+def _waitpoint(waitpoint: WaitpointInfo, now_ms: int) -> str:
+    call = called_by(waitpoint.key)
+    subject = waitpoint.key if call is None else f"{call}, which it has called"
+    text = f"{subject}, since {output.ago(waitpoint.created_at_ms, now_ms)}"
+    if waitpoint.expires_at_ms is not None:
+        text += f", ends {output.ago(waitpoint.expires_at_ms, now_ms)}"
+    return text + (f", signals so far: {waitpoint.signals}" if waitpoint.signals else "")
+
+
+def _steps(steps: tuple[StepInfo, ...]) -> str:
+    """Name the latest steps in the order in which they finished."""
+    shown = [
+        step.name if step.outcome == "done" else f"{step.name} ({step.outcome.replace('_', ' ')})"
+        for step in steps[-STEPS_SHOWN:]
+    ]
+    more = len(steps) - len(shown)
+    return (f"{more:,} more, then " if more else "") + ", ".join(shown)

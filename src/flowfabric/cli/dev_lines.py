@@ -38,7 +38,7 @@ def in_lines(_logger: Any, method: str, event: MutableMapping[str, Any]) -> Muta
 
     origin, name = event.get("origin"), event.get("event")
     if origin == "flowfabric.audit":
-        say(_audited(event))
+        say(_audit_text(event))
     elif name == "attempt_failed":
         attempt = f" (attempt {event['attempt'] + 1})" if event["attempt"] else ""
         where = _place_in(event.get("traceback", ""))
@@ -53,7 +53,7 @@ def in_lines(_logger: Any, method: str, event: MutableMapping[str, Any]) -> Muta
     raise structlog.DropEvent
 
 
-def _audited(event: MutableMapping[str, Any]) -> str:
+def _audit_text(event: MutableMapping[str, Any]) -> str:
     """Describe an audit entry: `queue set state: default paused`."""
     concept, _, verb = str(event.get("operation", "")).partition(".")
     about: dict[str, str] = event.get("about") or {}

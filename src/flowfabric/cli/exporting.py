@@ -3,21 +3,38 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
+from decimal import Decimal
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, cast
+from typing import Annotated, Any, Final, cast
 
-import typer
+import msgspec
 
-from flowfabric.cli.command import Session, connected
+from flowfabric.cli import output
+from flowfabric.cli.command import Session
 from flowfabric.cli.listing import Kind, NamespaceName, Tag, read_since
-
-if TYPE_CHECKING:
-    from flowfabric.contract.backend import Stores
-    from flowfabric.contract.execution import ExecutionContext, ExecutionInfo, ExecutionList, ResultUnion
-    from flowfabric.contract.ids import ExecutionId
-    from flowfabric.contract.payloads import Payload
+from flowfabric.cli.options import argument, option
+from flowfabric.cli.table_files import open_table
+from flowfabric.contract import ids
+from flowfabric.contract.backend import Stores
+from flowfabric.contract.errors import Corrupt, ExecutionNotFound, ExecutionNotTerminal
+from flowfabric.contract.execution import (
+    ExecutionContext,
+    ExecutionInfo,
+    ExecutionList,
+    ExecutionReadContext,
+    ExecutionReadInfo,
+    ExecutionReadResult,
+    ResultCompleted,
+    ResultUnion,
+)
+from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.paging import pages
+from flowfabric.contract.payloads import Payload
+from flowfabric.contract.states import TERMINAL_STATES
+from flowfabric.contract.step import StepList
 
 AT_ONCE: Final = 32
 """Runs that are read at the same time."""
@@ -50,56 +67,33 @@ AMOUNTS: Final = ("calls", "input_tokens", "output_tokens", "tool_calls", "cost_
 SUMS: Final = {"month": str, "of": str, "runs": int, **{name: COLUMNS[name] for name in AMOUNTS}}
 FIELDS: Final = ("task", "queue", "namespace", "creator")
 """The columns that group runs, beside tags and arguments."""
-
-
-def add(app: typer.Typer, panel: str) -> None:
-    """Add the command."""
-    app.command("export", rich_help_panel=panel)(connected(export))
+By = Annotated[
+    str | None,
+    option(
+        "--by NAME",
+        "Write tokens and cost by month instead, for each value of a tag (app.customer), of an argument "
+        "(customer), or of task, queue, namespace or creator.",
+    ),
+]
 
 
 async def export(
     session: Session,
     destination: Annotated[
-        Path | None,
-        typer.Argument(
-            metavar="[FILE]",
-            help="A new .jsonl, .parquet or .csv file. Default: JSON lines, here.",
-            show_default=False,
-        ),
+        Path | None, argument("[FILE]", "A new .jsonl, .parquet or .csv file. Default: JSON lines, here.")
     ] = None,
     kind: Kind = None,
-    since: Annotated[
-        str | None,
-        typer.Option(
-            "--since", metavar="TIME", help="Ended since then: 30d, or 2026-01-31.", show_default=False
-        ),
-    ] = None,
-    until: Annotated[
-        str | None, typer.Option("--until", metavar="TIME", help="Ended before then.", show_default=False)
-    ] = None,
+    since: Annotated[str | None, option("--since TIME", "Ended since then: 30d, or 2026-01-31.")] = None,
+    until: Annotated[str | None, option("--until TIME", "Ended before then.")] = None,
     tag: Tag = None,
     namespace: NamespaceName = None,
-    by: Annotated[
-        str | None,
-        typer.Option(
-            "--by",
-            metavar="NAME",
-            help="Write tokens and cost by month instead, for each value of a tag (app.customer), of an argument "
-            "(customer), or of task, queue, namespace or creator.",
-            show_default=False,
-        ),
-    ] = None,
+    by: By = None,
 ) -> None:
     """Write finished runs, with inputs, results, tokens and cost, while the store is in use.
 
     A run is in the month in which it ended, by UTC. Runs are deleted a week after their end, unless they are kept
     longer: export at least as often.
     """
-    from flowfabric.cli import output
-    from flowfabric.cli.table_files import Lines, opened
-    from flowfabric.contract import ids
-    from flowfabric.contract.execution import ExecutionList
-    from flowfabric.contract.states import TERMINAL_STATES
 
     from_ms, until_ms = await read_since(session, since), await read_since(session, until)
     query = ExecutionList(
@@ -115,12 +109,14 @@ async def export(
     unread: list[str] = []
     rows = _rows(stores, query, from_ms or 0, until_ms, unread)
     if by is None:
-        with opened(destination, COLUMNS) as file:
+        count = 0
+        with open_table(destination, COLUMNS) as write:
             async for _, row in rows:
-                file.write(row)
+                write(row)
+                count += 1
         _note_unread(unread)
         if destination is not None:
-            output.note(f"{file.written} runs are in {destination}")
+            output.note(f"{count} runs are in {destination}")
         return
     sums = await _sum(stores, rows, by)
     if "." not in by and by not in FIELDS:
@@ -132,19 +128,17 @@ async def export(
             empty="no run has ended then",
         )
         return
-    with opened(destination, SUMS) if destination is not None else Lines() as file:
+    with open_table(destination, SUMS) as write:
         for row in sums:
-            file.write(row)
+            write(row)
 
 
 async def _rows(
     stores: Stores, query: ExecutionList, from_ms: int, until_ms: int | None, unread: list[str]
 ) -> AsyncIterator[tuple[ExecutionInfo, dict[str, Any]]]:
     """Yield runs that ended within a time, in the order of creation; add those with unread values to `unread`."""
-    import msgspec
 
-    while True:
-        page = await stores.execution.list(query)
+    async for page in pages(stores.execution.list, query):
         ended = [
             info
             for info in page.executions
@@ -158,16 +152,10 @@ async def _rows(
             for info, row in zip(some, found, strict=True):
                 if row is not None:
                     yield info, row
-        if page.next_cursor is None:
-            return
-        query = msgspec.structs.replace(query, cursor=page.next_cursor)
 
 
 async def _row(stores: Stores, info: ExecutionInfo, unread: list[str]) -> dict[str, Any] | None:
     """Return a run's row; None when it has been deleted, or runs again."""
-    from flowfabric.contract.errors import Corrupt, ExecutionNotFound, ExecutionNotTerminal
-    from flowfabric.contract.execution import ResultCompleted
-    from flowfabric.contract.step import StepList
     from flowfabric.payloads.reading import is_encoded
     from flowfabric.payloads.settings import without_codec
 
@@ -206,7 +194,6 @@ async def _row(stores: Stores, info: ExecutionInfo, unread: list[str]) -> dict[s
 
 async def _values(stores: Stores, run: ExecutionId) -> tuple[ExecutionContext, ResultUnion]:
     """Return the input and the result of a run."""
-    from flowfabric.contract.execution import ExecutionReadContext, ExecutionReadResult
 
     return await asyncio.gather(
         stores.execution.read_context(ExecutionReadContext(execution_id=run)),
@@ -216,7 +203,6 @@ async def _values(stores: Stores, run: ExecutionId) -> tuple[ExecutionContext, R
 
 def _note_unread(runs: list[str]) -> None:
     """Say which runs have values that are written as they are stored."""
-    from flowfabric.cli import output
     from flowfabric.payloads.settings import KEYS, PLACE
 
     if runs:
@@ -235,7 +221,7 @@ async def _sum(
     async for info, row in rows:
         value = _group(row, by)
         if not value and by not in FIELDS:
-            value = await _inherited(stores, info.flow_id, by, callers)
+            value = await _group_of_caller(stores, info.flow_id, by, callers)
         key = f"{row['ended_at']:%Y-%m}", value
         total = sums.setdefault(key, dict.fromkeys(("runs", *AMOUNTS), 0))
         total["runs"] += 1
@@ -244,11 +230,8 @@ async def _sum(
     return [{"month": month, "of": value, **total} for (month, value), total in sorted(sums.items())]
 
 
-async def _inherited(stores: Stores, caller: str | None, by: str, known: dict[str, str]) -> str:
+async def _group_of_caller(stores: Stores, caller: str | None, by: str, known: dict[str, str]) -> str:
     """Return the tag or argument of the nearest caller or workflow that has it; empty when none has."""
-    from flowfabric.contract.errors import Corrupt, ExecutionNotFound
-    from flowfabric.contract.execution import ExecutionReadContext, ExecutionReadInfo
-    from flowfabric.contract.ids import ExecutionId
     from flowfabric.payloads.settings import without_codec
 
     if len(known) > CALLERS_MAX:
@@ -287,7 +270,6 @@ def _group(row: dict[str, Any], by: str) -> str:
 
 def _total(amounts: Any) -> Any:
     """Add amounts without the errors of binary fractions."""
-    from decimal import Decimal
 
     total = sum(Decimal(repr(amount)) for amount in amounts)
     return int(total) if total == int(total) else float(total)
@@ -299,9 +281,6 @@ def _instant(at_ms: int | None) -> datetime | None:
 
 def _value(payload: Payload) -> Any:
     """Return a payload as JSON has it: text that is none as text, anything else in base64."""
-    import base64
-
-    import msgspec
 
     if payload.content_type.startswith("application/json"):
         try:

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import typer
-
 from flowfabric.cli import output
-from flowfabric.cli.command import Session, connected
+from flowfabric.cli.command import Session
 from flowfabric.cli.identify import short
 from flowfabric.cli.listing import Kind, Lane, NamespaceName, Tag
 from flowfabric.cli.options import option
@@ -17,11 +15,6 @@ from flowfabric.contract.change import Change, ChangeName, ChangeRead
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.execution_lists import is_between
 from flowfabric.contract.relations import called_by
-
-
-def add(app: typer.Typer, panel: str) -> None:
-    """Add the command."""
-    app.command("watch", rich_help_panel=panel)(connected(watch, stays=True))
 
 
 async def watch(

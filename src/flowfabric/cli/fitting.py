@@ -6,18 +6,21 @@ more, so their fields are not checked; their schemas have a title for each field
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
+from flowfabric.cli import output
+from flowfabric.cli.command import Session
 from flowfabric.cli.known import suggest
-from flowfabric.cli.tasks import type_word, written
 from flowfabric.contract import ids
 from flowfabric.contract.errors import Misuse, Refused
 from flowfabric.contract.ids import clip
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.worker import TaskRead
+from flowfabric.telemetry.printable import printable
 
 if TYPE_CHECKING:
     from flowfabric.client.facade import Client
@@ -30,6 +33,13 @@ _KINDS: Final[Mapping[str, tuple[type, ...]]] = {
     "object": (dict,),
     "number": (int, float),
     "integer": (int,),
+}
+_WORDS: Final = {
+    "string": "text",
+    "boolean": "true or false",
+    "array": "a list",
+    "object": "an object",
+    "null": "null",
 }
 
 
@@ -127,4 +137,60 @@ def _names(value: dict[str, Any], schema: dict[str, Any], where: str) -> str | N
 
 
 def _mismatch(value: Any, schema: dict[str, Any], types: dict[str, Any], where: str) -> str:
-    return f"{where or 'it'} is {clip(written(value))}, and should be {type_word(schema, types)}"
+    return f"{where or 'it'} is {clip(_json_text(value))}, and should be {type_word(schema, types)}"
+
+
+# `submit --help-task` --------------------------------------------------------------------------------------------
+
+
+async def show_task(session: Session, kind: str, namespace: str) -> None:
+    """Print what workers published about a task."""
+    client = await session.client()
+    task = await client.stores.worker.read_task(
+        TaskRead(namespace=ids.Namespace(namespace), kind=ids.Kind(kind))
+    )
+    if session.as_json:
+        output.document(task)
+        return
+    output.line(printable(f"{task.kind}: {task.about}" if task.about else task.kind))
+    if not task.input_schema:
+        output.note("its worker does not say what it takes")
+        return
+    schema: dict[str, Any] = msgspec.json.decode(task.input_schema)
+    required, types = schema.get("required", ()), schema.get("$defs", {})
+    rows = [
+        (
+            name,
+            type_word(of, types),
+            "required" if name in required else f"default {_json_text(of.get('default'))}",
+        )
+        for name, of in schema.get("properties", {}).items()
+    ]
+    widths = [max((len(row[column]) for row in rows), default=0) for column in (0, 1)]
+    for name, word, when in rows:
+        output.line(printable(f"  {name:{widths[0]}}  {word:{widths[1]}}  {when}"))
+    example = {name: schema["properties"][name].get("examples", ["..."])[0] for name in required}
+    output.note(printable(f"flowfabric submit {task.kind} --input '{_json_text(example)}'"))
+
+
+def _json_text(value: object) -> str:
+    """Write a value as people type it."""
+    return json.dumps(value, ensure_ascii=False)
+
+
+def type_word(schema: dict[str, Any], types: dict[str, Any]) -> str:
+    """Name what a schema lets through, in a word or a few."""
+    if "$ref" in schema:
+        name = schema["$ref"].rpartition("/")[2]
+        inner = types.get(name, {})
+        return type_word(inner, types) if "enum" in inner else name
+    if "enum" in schema:
+        return " or ".join(map(_json_text, schema["enum"]))
+    if "anyOf" in schema:
+        return " or ".join(type_word(each, types) for each in schema["anyOf"])
+    kind = schema.get("type", "anything")
+    if kind == "array" and isinstance(schema.get("items"), dict):
+        return f"a list of {type_word(schema['items'], types)}"
+    if kind == "string" and "format" in schema:
+        return str(schema["format"])
+    return _WORDS.get(kind, str(kind))

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Final
 from unicodedata import east_asian_width
 
 from flowfabric.cli import output
-from flowfabric.cli.flow_tree import ENDED, ENDED_BADLY, Members, Row, in_words, label_of, state_of
+from flowfabric.cli.flow_tree import ENDED_BADLY, Members, Row, in_words, label_of, state_of
 from flowfabric.cli.identify import short
 from flowfabric.client.failure_cause import name_of
 from flowfabric.contract.flow import MemberInfo
 from flowfabric.contract.ids import ExecutionId
-from flowfabric.contract.states import PublicState
+from flowfabric.contract.states import TERMINAL_STATES, PublicState
 
 if TYPE_CHECKING:
     from rich.text import Text
@@ -52,11 +52,11 @@ def show(tree: Members, now_ms: int, *, everything: bool = False) -> None:
     found = lines(tree, now_ms, everything=everything)
     if output.is_plain(sys.stdout):
         for cells in found:
-            output.line("  ".join(filter(None, _padded(cells))).rstrip())
+            output.line("  ".join(filter(None, _pad(cells))).rstrip())
         return
     from rich.console import Console
 
-    Console().print(styled(found), soft_wrap=True, highlight=False)
+    Console().print(colour_lines(found), soft_wrap=True, highlight=False)
 
 
 def member_line(tree: Members, member: MemberInfo, now_ms: int) -> str:
@@ -66,19 +66,19 @@ def member_line(tree: Members, member: MemberInfo, now_ms: int) -> str:
     return f"{short(member.execution.execution_id)}  {name}  {state_of(member.execution)}  {note}".rstrip()
 
 
-def counted(counts: Mapping[str, int]) -> str:
+def counts_text(counts: Mapping[str, int]) -> str:
     """Tell how many members do what, the most first, in the words that the tree has for it."""
     ordered = sorted(counts.items(), key=lambda each: (-each[1], each[0]))
     return ", ".join(f"{count:,} {'completed' if name == 'success' else name}" for name, count in ordered)
 
 
-def styled(found: Sequence[Cells]) -> Text:
+def colour_lines(found: Sequence[Cells]) -> Text:
     """Return lines with the colours of their states."""
     from rich.text import Text
 
     text = Text(no_wrap=True, overflow="ellipsis")
     for at, cells in enumerate(found):
-        name, execution_id, state, more = _padded(cells)
+        name, execution_id, state, more = _pad(cells)
         text.append("\n" if at else "").append(f"{name}  ")
         if execution_id:
             text.append(f"{execution_id}  ", "dim").append(f"{state}  ", output.STYLES.get(cells[2], ""))
@@ -86,7 +86,7 @@ def styled(found: Sequence[Cells]) -> Text:
     return text
 
 
-def _padded(cells: Cells) -> Cells:
+def _pad(cells: Cells) -> Cells:
     """Put ids and states under each other; a group has neither."""
     name, execution_id, state, more = cells
     return name, execution_id, f"{state:<9}" if execution_id else "", more
@@ -147,7 +147,7 @@ def why(tree: Members, member: MemberInfo, losers: dict[ExecutionId, str], now_m
         yield reason
     elif state is PublicState.DELAYED and execution.not_before_ms is not None:
         yield output.ago(execution.not_before_ms, now_ms)
-    elif state not in ENDED and execution.progress is not None:
+    elif state not in TERMINAL_STATES and execution.progress is not None:
         yield output.progress_text(execution.progress)
     started_at_ms, ended_at_ms = execution.started_at_ms, execution.completed_at_ms
     has_run_once = not member.is_flow and not execution.replay_count
@@ -176,7 +176,7 @@ def _in_vain(tree: Members, member: MemberInfo) -> str:
         each
         for each in member.upstreams
         if each in tree.members
-        and tree.members[each].execution.public_state in ENDED - {PublicState.COMPLETED}
+        and tree.members[each].execution.public_state in TERMINAL_STATES - {PublicState.COMPLETED}
     ]
     return (
         f"{_names(tree, bad, len(bad))} did not succeed"
@@ -199,6 +199,7 @@ def _losers(tree: Members) -> dict[ExecutionId, str]:
     return {
         upstream: member.name or short(member.execution.execution_id)
         for member in tree.members.values()
-        if member.need and (member.group_state != "pending" or member.execution.public_state in ENDED)
+        if member.need
+        and (member.group_state != "pending" or member.execution.public_state in TERMINAL_STATES)
         for upstream in member.upstreams
     }

@@ -10,7 +10,7 @@ import msgspec
 from flowfabric.cli import known, output
 from flowfabric.cli.command import Session
 from flowfabric.cli.identify import short
-from flowfabric.cli.options import Timeout, Wait, argument, option
+from flowfabric.cli.options import Timeout, Wait, argument, milliseconds, option
 from flowfabric.cli.reading import FILE_MARK, STANDARD_INPUT, read_json
 from flowfabric.cli.submitting import Key, Priority, Tags, read_pairs
 from flowfabric.contract.errors import Misuse, OutcomeUnknown, Refused
@@ -43,7 +43,6 @@ async def submit(
 ) -> int | None:
     """Submit a workflow and print its id. As JSON it is what `POST /v1/flows` takes."""
     from flowfabric.cli.flow_watching import finish_flow, watch_flow
-    from flowfabric.client.durations import milliseconds
     from flowfabric.client.flow_submitting import mint_flow_id
 
     if timeout is not None:

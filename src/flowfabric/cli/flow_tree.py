@@ -21,8 +21,9 @@ from flowfabric.contract.errors import ExecutionNotFound, FlowNotFound
 from flowfabric.contract.execution import ExecutionDescribe, ExecutionInfo
 from flowfabric.contract.flow import FlowDescribe, FlowListMembers, FlowSnapshot, MemberInfo
 from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.paging import pages
 from flowfabric.contract.relations import FLOW_LANE, FlowState
-from flowfabric.contract.states import PublicState
+from flowfabric.contract.states import TERMINAL_STATES, PublicState
 
 if TYPE_CHECKING:
     from flowfabric.client.facade import Client
@@ -39,7 +40,6 @@ OPENED_MAX: Final = 100
 """How many nested workflows and calling members are read."""
 EXPLAINED_MAX: Final = 5
 ENDED_BADLY: Final = (PublicState.FAILED, PublicState.EXPIRED)
-ENDED: Final = frozenset({*ENDED_BADLY, PublicState.COMPLETED, PublicState.CANCELLED, PublicState.SKIPPED})
 
 
 class Row(msgspec.Struct, frozen=True):
@@ -76,17 +76,13 @@ class Members:
         """Read a parent's new members; return the members whose own members are to be read."""
         known = self.within.setdefault(parent, [])
         opened: list[ExecutionId] = []
-        cursor: str | None = str(len(known))
-        while cursor is not None:
-            page = await client.stores.flow.list_members(
-                FlowListMembers(flow_id=parent, cursor=cursor, limit=limits.FLOW_PAGE_MAX)
-            )
+        query = FlowListMembers(flow_id=parent, cursor=str(len(known)), limit=limits.FLOW_PAGE_MAX)
+        async for page in pages(client.stores.flow.list_members, query):
             for member in page.members:
                 self.members[member.execution.execution_id] = member
                 known.append(member.execution.execution_id)
                 if member.child_count and len(self.within) + len(opened) <= OPENED_MAX:
                     opened.append(member.execution.execution_id)
-            cursor = page.next_cursor
         return opened
 
     async def explain(self, client: Client) -> None:
@@ -106,16 +102,14 @@ class Members:
         """Read the upstreams that lists leave out when there are many."""
         for execution_id, member in list(self.members.items()):
             found = list(member.upstreams)
-            cursor = str(len(found)) if len(found) < member.upstream_count else None
+            if len(found) >= member.upstream_count:
+                continue
             parent = ExecutionId(member.execution.flow_id or self.root)
-            while cursor is not None:
-                page = await client.stores.edge.list(
-                    EdgeList(
-                        flow_id=parent, member_id=execution_id, cursor=cursor, limit=limits.FLOW_PAGE_MAX
-                    )
-                )
+            query = EdgeList(
+                flow_id=parent, member_id=execution_id, cursor=str(len(found)), limit=limits.FLOW_PAGE_MAX
+            )
+            async for page in pages(client.stores.edge.list, query):
                 found += [edge.upstream_execution_id for edge in page.edges]
-                cursor = page.next_cursor
             self.members[execution_id] = msgspec.structs.replace(member, upstreams=tuple(found))
 
     # Looking ------------------------------------------------------------------------------------------------------
@@ -127,14 +121,14 @@ class Members:
     @property
     def is_live(self) -> bool:
         """Whether something in it has not ended."""
-        return any(member.execution.public_state not in ENDED for member in self.members.values())
+        return any(member.execution.public_state not in TERMINAL_STATES for member in self.members.values())
 
     def rows(self, *, everything: bool = False) -> Iterator[Row]:
         """Yield what is shown, from top to bottom."""
         yield from self._below(self.root, (), everything=everything)
 
     def _below(self, parent: ExecutionId, above: tuple[bool, ...], *, everything: bool) -> Iterator[Row]:
-        found = [(each,) for each in self.of(parent)] if everything else grouped(self.of(parent))
+        found = [(each,) for each in self.of(parent)] if everything else group_by_task(self.of(parent))
         shown = found if everything else found[:ROWS_MAX]
         rest = tuple(member for group in found[len(shown) :] for member in group)
         for at, group in enumerate(shown):
@@ -181,7 +175,7 @@ class Tree(Members):
         if execution is None:
             return False
         if execution.execution_id == self.flow.flow_id:
-            self.has_ended = execution.public_state in ENDED
+            self.has_ended = execution.public_state in TERMINAL_STATES
             self.state = execution.public_state.value if self.has_ended else FlowState.RUNNING.value
             return True
         member = self.members.get(execution.execution_id)
@@ -214,7 +208,7 @@ def label_of(group: Sequence[MemberInfo]) -> str:
     return name_of(first)
 
 
-def grouped(members: Sequence[MemberInfo]) -> list[tuple[MemberInfo, ...]]:
+def group_by_task(members: Sequence[MemberInfo]) -> list[tuple[MemberInfo, ...]]:
     """Put members together that are many of one kind; a group stands where its first one does."""
     if len(members) <= TOGETHER_MAX:
         return [(member,) for member in members]

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final
 from flowfabric.cli import output
 from flowfabric.cli.awaiting import finish
 from flowfabric.cli.command import Session
-from flowfabric.cli.flow_lines import lines, member_line, show, styled
-from flowfabric.cli.flow_tree import ENDED, Tree, in_words
+from flowfabric.cli.flow_lines import colour_lines, lines, member_line, show
+from flowfabric.cli.flow_tree import Tree, in_words
 from flowfabric.cli.identify import short
 from flowfabric.client.changes import Changes
 from flowfabric.client.durations import milliseconds
@@ -24,6 +24,7 @@ from flowfabric.contract import limits
 from flowfabric.contract.change import Change, ChangeRead
 from flowfabric.contract.flow import FlowDescribe
 from flowfabric.contract.ids import ExecutionId, Namespace
+from flowfabric.contract.states import TERMINAL_STATES
 from flowfabric.deadlines import within
 
 if TYPE_CHECKING:
@@ -67,12 +68,12 @@ async def finish_flow(
 
 
 async def _watch(session: Session, client: Client, flow_id: ExecutionId) -> None:
-    following = _Following(
+    following = _TreeChanges(
         client, (await client.stores.flow.describe(FlowDescribe(flow_id=flow_id))).namespace
     )
     # Before all of the flow is read, so that no change falls in between.
     await following.begin(flow_id)
-    shown = _Shown(session, await Tree.read(client, flow_id))
+    shown = _Display(session, await Tree.read(client, flow_id))
 
     async def follow() -> None:
         change = await following.next(shown.tree)
@@ -91,7 +92,7 @@ async def _watch(session: Session, client: Client, flow_id: ExecutionId) -> None
                     await follow()
 
 
-class _Following:
+class _TreeChanges:
     """The changes of a tree: of its workflows alone while they are few, else of all that is in the namespace."""
 
     def __init__(self, client: Client, namespace: Namespace) -> None:
@@ -130,7 +131,7 @@ class _Following:
         self._changes = await Changes(self._client.stores, query).begin()
 
 
-class _Shown:
+class _Display:
     """The display of a tree: live on a terminal, otherwise as lines."""
 
     def __init__(self, session: Session, tree: Tree) -> None:
@@ -147,13 +148,13 @@ class _Shown:
             return nullcontext()
         from rich.live import Live
 
-        return Live(get_renderable=self._drawn, refresh_per_second=DRAWN_A_SECOND)
+        return Live(get_renderable=self._draw, refresh_per_second=DRAWN_A_SECOND)
 
-    def _drawn(self) -> Text:
+    def _draw(self) -> Text:
         tree = self.tree
         numbers = in_words(tree.of(tree.flow.flow_id))
         top = (tree.flow.flow_kind, short(tree.flow.flow_id), tree.state, numbers)
-        return styled([top, *lines(tree, time.time_ns() // 1_000_000)])
+        return colour_lines([top, *lines(tree, time.time_ns() // 1_000_000)])
 
     def begin(self) -> None:
         """Write how it stands, where it is not drawn."""
@@ -168,7 +169,7 @@ class _Shown:
             return
         tree = self.tree
         member = tree.members.get(change.execution_id)
-        if self._is_live or member is None or member.execution.public_state not in ENDED:
+        if self._is_live or member is None or member.execution.public_state not in TERMINAL_STATES:
             return
         ended_at_ms = member.execution.completed_at_ms
         if self._ended.get(change.execution_id, 0) == ended_at_ms:

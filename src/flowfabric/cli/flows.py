@@ -6,13 +6,11 @@ import asyncio
 import time
 from typing import TYPE_CHECKING, Annotated
 
-import typer
-
-from flowfabric.cli import output
-from flowfabric.cli.command import Session, connected
-from flowfabric.cli.flow_submitting import NamespaceName, Watch, submit
+from flowfabric.cli import flow_submitting, output
+from flowfabric.cli.command import Session
+from flowfabric.cli.flow_submitting import NamespaceName, Watch
 from flowfabric.cli.identify import naming, resolve, short
-from flowfabric.cli.options import Cursor, Limit, Timeout, argument, option
+from flowfabric.cli.options import Cursor, Limit, Timeout, argument, milliseconds, option
 from flowfabric.contract import ids, limits
 from flowfabric.contract.errors import FlowAlreadyTerminal, FlowNotFound, Misuse
 from flowfabric.contract.execution import ExecutionReadInfo
@@ -25,23 +23,10 @@ if TYPE_CHECKING:
     from flowfabric.client.facade import Client
 
 Id = Annotated[str, argument("ID", "Of the workflow; may be shortened.")]
+submit = flow_submitting.submit
 
 
-def add(app: typer.Typer, panel: str) -> None:
-    """Add the commands."""
-    group = typer.Typer(
-        help="Tasks that depend on each other: submit them, watch them, let them go on.", no_args_is_help=True
-    )
-    group.command("submit")(connected(submit))
-    group.command("list")(connected(list_flows))
-    group.command("describe")(connected(describe))
-    group.command("watch")(connected(watch))
-    group.command("cancel")(connected(cancel))
-    group.command("rerun")(connected(replay))
-    app.add_typer(group, name="workflow", rich_help_panel=panel)
-
-
-async def list_flows(
+async def list_(
     session: Session,
     kind: Annotated[str | None, option("--name NAME", "The workflow's name.")] = None,
     tag: Annotated[str | None, option("--tag KEY[=VALUE]")] = None,
@@ -50,7 +35,7 @@ async def list_flows(
     cursor: Cursor = None,
 ) -> None:
     """List workflows, newest first."""
-    from flowfabric.cli.flow_lines import counted
+    from flowfabric.cli.flow_lines import counts_text
 
     client = await session.client()
     query = FlowList(
@@ -71,7 +56,7 @@ async def list_flows(
             flow.flow_kind,
             flow.flow_state.value,
             f"{flow.node_count:,}",
-            counted(flow.counts),
+            counts_text(flow.counts),
             output.ago(flow.created_at_ms, now_ms),
         )
         for flow in found
@@ -150,7 +135,6 @@ async def cancel(
     timeout: Timeout = None,
 ) -> None:
     """Cancel a workflow: from then on no member starts."""
-    from flowfabric.client.durations import milliseconds
     from flowfabric.client.errors import ResultTimeout
 
     if policy not in [*CancellationPolicy]:
@@ -186,7 +170,7 @@ async def cancel(
         output.note(f"members still running, to their end: {found.running:,}")
 
 
-async def replay(session: Session, flow_id: Id, watch: Watch = False, timeout: Timeout = None) -> int | None:
+async def rerun(session: Session, flow_id: Id, watch: Watch = False, timeout: Timeout = None) -> int | None:
     """Retry what failed and continue: members that succeeded keep their results."""
     from flowfabric.cli.flow_watching import watch_flow
 

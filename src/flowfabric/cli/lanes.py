@@ -2,24 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
-import typer
-
-from flowfabric.cli import known, output
-from flowfabric.cli.command import Session, connected
+from flowfabric.cli import known, output, quotas
+from flowfabric.cli.command import Body, Session
 from flowfabric.cli.options import argument, option
-from flowfabric.cli.quotas import limit_lane
 from flowfabric.contract.errors import Refused
 from flowfabric.contract.ids import Lane
 from flowfabric.contract.lane import LaneList, LaneSetState
 from flowfabric.contract.paging import pages
 from flowfabric.contract.states import LaneState
 
-if TYPE_CHECKING:
-    from flowfabric.client.facade import Client
-
-LaneName = Annotated[str, argument("QUEUE", "The queue's name.")]
+QueueName = Annotated[str, argument("QUEUE", "The queue's name.")]
 New = Annotated[bool, option("--new", "Also a queue that nobody has used yet.")]
 
 
@@ -29,19 +23,7 @@ class LaneNotUsed(Refused):
     code = "lane_not_used"
 
 
-def add(app: typer.Typer, panel: str) -> None:
-    """Add the commands."""
-    group = typer.Typer(help="Look at queues; pause, resume, drain or disable one.", no_args_is_help=True)
-    group.command("list")(connected(lane_list))
-    group.command("pause")(connected(pause))
-    group.command("resume")(connected(resume))
-    group.command("drain")(connected(drain))
-    group.command("disable")(connected(disable))
-    group.command("limit")(connected(limit_lane))
-    app.add_typer(group, name="queue", rich_help_panel=panel)
-
-
-async def lane_list(session: Session) -> None:
+async def list_(session: Session) -> None:
     """List the queues and their states."""
     client = await session.client()
     found = [info async for page in pages(client.stores.lane.list, LaneList()) for info in page.lanes]
@@ -56,40 +38,37 @@ async def lane_list(session: Session) -> None:
     )
 
 
-async def pause(session: Session, lane: LaneName, new: New = False) -> None:
-    """Take new runs, but start none. It acts on the next claim."""
-    await _set(session, lane, new, LaneState.PAUSED, "takes new runs, starts none")
+def _setting(state: LaneState, about: str, meaning: str) -> Body:
+    """Return the command that sets a queue to this state; `about` is its help."""
+
+    async def set_state(session: Session, queue: QueueName, new: New = False) -> None:
+        command = LaneSetState(lane=Lane(queue), state=state)
+        command.check()
+        client = await session.client()
+        if not new and queue not in (queues := await known.read_lanes(client)):
+            raise LaneNotUsed(
+                f"nobody has ever used a queue {queue}{known.suggest(queue, queues)}",
+                next="`flowfabric queue list` shows the queues; --new sets the state of one before its first use",
+            )
+        reply = await client.stores.lane.set_state(command)
+        session.show_line(reply, f"{reply.lane}: {reply.state} (was {reply.previous}); it {meaning}")
+
+    set_state.__doc__ = about
+    return set_state
 
 
-async def resume(session: Session, lane: LaneName, new: New = False) -> None:
-    """Take new runs and start them again."""
-    await _set(session, lane, new, LaneState.ACTIVE, "takes new runs and starts them")
-
-
-async def drain(session: Session, lane: LaneName, new: New = False) -> None:
-    """Take no new runs, but start those that wait."""
-    await _set(session, lane, new, LaneState.DRAINING, "takes no new runs, starts those that wait")
-
-
-async def disable(session: Session, lane: LaneName, new: New = False) -> None:
-    """Neither take new runs nor start any."""
-    await _set(session, lane, new, LaneState.DISABLED, "neither takes new runs nor starts any")
-
-
-async def _set(session: Session, lane: str, new: bool, state: LaneState, meaning: str) -> None:
-    command = LaneSetState(lane=Lane(lane), state=state)
-    command.check()
-    client = await session.client()
-    if not new:
-        await _require_used(client, lane)
-    reply = await client.stores.lane.set_state(command)
-    session.show_line(reply, f"{reply.lane}: {reply.state} (was {reply.previous}); it {meaning}")
-
-
-async def _require_used(client: Client, lane: str) -> None:
-    lanes = await known.read_lanes(client)
-    if lane not in lanes:
-        raise LaneNotUsed(
-            f"nobody has ever used a queue {lane}{known.suggest(lane, lanes)}",
-            next="`flowfabric queue list` shows the queues; --new sets the state of one before its first use",
-        )
+pause = _setting(
+    LaneState.PAUSED,
+    "Take new runs, but start none. It acts on the next claim.",
+    "takes new runs, starts none",
+)
+resume = _setting(LaneState.ACTIVE, "Take new runs and start them again.", "takes new runs and starts them")
+drain = _setting(
+    LaneState.DRAINING,
+    "Take no new runs, but start those that wait.",
+    "takes no new runs, starts those that wait",
+)
+disable = _setting(
+    LaneState.DISABLED, "Neither take new runs nor start any.", "neither takes new runs nor starts any"
+)
+limit = quotas.limit

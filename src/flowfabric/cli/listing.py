@@ -7,10 +7,8 @@ import time
 from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Any
 
-import typer
-
 from flowfabric.cli import known, output
-from flowfabric.cli.command import Session, connected
+from flowfabric.cli.command import Session
 from flowfabric.cli.identify import short
 from flowfabric.cli.options import Cursor, Limit, option
 from flowfabric.contract import ids, limits
@@ -47,12 +45,7 @@ NamespaceName = Annotated[str | None, option("--namespace NAME", "Default: all."
 Everything = Annotated[bool, option("--all", "Show all, however many.")]
 
 
-def add(app: typer.Typer, panel: str) -> None:
-    """Add the command."""
-    app.command("list", rich_help_panel=panel)(connected(list_executions))
-
-
-async def list_executions(  # noqa: PLR0913, PLR0917 -- options, each given by name on the command line
+async def list_(  # noqa: PLR0913, PLR0917 -- options, each given by name on the command line
     session: Session,
     lane: Lane = None,
     states: States = None,
@@ -95,7 +88,7 @@ async def list_executions(  # noqa: PLR0913, PLR0917 -- options, each given by n
     if session.as_json:
         output.document({"executions": found, "next_cursor": following})
         return
-    _show(found, empty="no runs match" + ("" if found else await _meant(client, query)))
+    _show(found, empty="no runs match" + ("" if found else await _suggest_name(client, query)))
     if following is not None:
         output.note(f"there may be more: --all, or --cursor {following}")
 
@@ -135,7 +128,7 @@ async def read_since(session: Session, text: str | None) -> int | None:
         ) from error
 
 
-async def _meant(client: Client, query: ExecutionList) -> str:
+async def _suggest_name(client: Client, query: ExecutionList) -> str:
     """Suggest a known name for an unused queue or task."""
     if query.lane is not None:
         lanes = await known.read_lanes(client)

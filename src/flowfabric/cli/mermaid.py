@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from flowfabric.cli.flow_tree import Tree, grouped, in_words, label_of, state_of
+from flowfabric.cli.flow_tree import Tree, group_by_task, in_words, label_of, state_of
 from flowfabric.contract.flow import MemberInfo
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.telemetry.printable import printable
@@ -15,7 +15,7 @@ LABEL_MAX: Final = 60
 NODES_MAX: Final = 200
 """Mermaid itself gives up at some size: nodes beyond this one are left out, and that is said."""
 _PLAIN: Final = re.compile(r"[^\W_]|(?<=[^\W_])[ _-](?=[^\W_])")
-"""What no part of Mermaid, Markdown or HTML takes for markup; everything else is written by its number."""
+"""Characters that are no markup in Mermaid, Markdown or HTML; everything else is written by its number."""
 _BETWEEN: Final = re.compile(r"(?<=:)(?=fa-)|(?<=\$)(?=\$)")
 """Where an icon or a formula would begin even so: a space without width goes there."""
 STYLES: Final = {
@@ -28,7 +28,7 @@ STYLES: Final = {
 }
 
 
-def escaped(text: str) -> str:
+def _escape(text: str) -> str:
     """Return text as a quoted label has it."""
     text = " ".join(printable(text).split())
     if len(text) > LABEL_MAX:
@@ -61,7 +61,7 @@ class _Drawing:
         self.states: set[str] = set()
 
     def inside(self, parent: ExecutionId, indent: str) -> Iterator[str]:
-        for group in grouped(self._tree.of(parent)):
+        for group in group_by_task(self._tree.of(parent)):
             if self._count >= NODES_MAX:
                 self.left_out += len(group)
                 continue
@@ -81,10 +81,10 @@ class _Drawing:
 
     def _label(self, group: tuple[MemberInfo, ...]) -> str:
         state = state_of(group[0].execution) if len(group) == 1 else in_words(group)
-        return f"{escaped(label_of(group))}<br>{escaped(state)}"
+        return f"{_escape(label_of(group))}<br>{_escape(state)}"
 
     def edges(self) -> Iterator[str]:
-        """Yield who waits for whom, each pair of nodes once."""
+        """Yield the dependencies, each pair of nodes once."""
         drawn: dict[tuple[str, str], str] = {}
         for execution_id, node in self._nodes.items():
             member = self._tree.members[execution_id]

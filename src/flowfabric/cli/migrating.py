@@ -11,7 +11,7 @@ import typer
 
 from flowfabric.cli import output, target
 from flowfabric.cli.backing_up import back_up
-from flowfabric.cli.command import Session, plain
+from flowfabric.cli.command import Session
 from flowfabric.cli.options import option
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.ids import PartitionCounts
@@ -30,11 +30,6 @@ Store = Annotated[
 Partitions = Annotated[
     int | None, typer.Option(min=1, max=65_535, metavar="NUMBER", help="For a new store; fixed for ever.")
 ]
-
-
-def add(app: typer.Typer, panel: str) -> None:
-    """Add the command."""
-    app.command("migrate", rich_help_panel=panel)(plain(migrate))
 
 
 async def migrate(
@@ -66,7 +61,7 @@ async def migrate(
     """
     from flowfabric import backends
 
-    url = target.choose_store(server=None, store=store)
+    url = target.choose_store(store)
     if plan and backup is not None:
         raise Misuse(
             "--plan changes nothing, and makes no backup", next="leave one of --plan and --backup out"

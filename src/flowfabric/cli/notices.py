@@ -5,10 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-import typer
-
 from flowfabric.cli import output
-from flowfabric.cli.command import Session, connected
+from flowfabric.cli.command import Session
 from flowfabric.contract.errors import Unavailable
 from flowfabric.contract.notice import ADDRESS_VARIABLE, NoticeInfo, NoticeList, NoticeTest
 from flowfabric.deadlines import within
@@ -20,15 +18,7 @@ PATIENCE_S: Final = 25.0
 PAUSE_S: Final = 0.25
 
 
-def add(app: typer.Typer, panel: str) -> None:
-    """Add the commands."""
-    group = typer.Typer(help="Notices by webhook: the latest ones, and a test.", no_args_is_help=True)
-    group.command("list")(connected(notice_list))
-    group.command("test")(connected(test))
-    app.add_typer(group, name="notice", rich_help_panel=panel)
-
-
-async def notice_list(session: Session) -> None:
+async def list_(session: Session) -> None:
     """List the latest notices, and whether they arrived."""
     found = await (await session.client()).stores.notice.list(NoticeList())
     session.show_table(

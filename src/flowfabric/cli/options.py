@@ -19,9 +19,17 @@ def argument(name: str, about: str, **more: Any) -> Any:
     return typer.Argument(metavar=name, help=about, **more)
 
 
+def milliseconds(text: str, flag: str) -> int:
+    """Read an option's length of time; the client is imported only now, as help does without it."""
+    from flowfabric.client import durations
+
+    return durations.milliseconds(text, flag)
+
+
 Id = Annotated[str, argument("ID", "May be shortened.")]
 NamespaceName = Annotated[str, option("--namespace NAME", "The tenant.")]
 Cursor = Annotated[str | None, option("--cursor TEXT", "Go on where a page ended.")]
 Limit = Annotated[int, option("--limit -n", "How many to show.", min=1)]
 Timeout = Annotated[str | None, option("--timeout TIME", "Give up after so long, such as 90s or 5m.")]
 Wait = Annotated[bool, option("--wait -w", "Wait for its end and show its result.")]
+Yes = Annotated[bool, option("--yes -y", "Do not ask.")]

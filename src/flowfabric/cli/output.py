@@ -137,21 +137,21 @@ def excerpt(data: bytes, content_type: str, whole: str) -> str:
 
     if content_type.startswith(JSON_TYPE):
         with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            text = msgspec.json.encode(_abridged(msgspec.json.decode(data))).decode()
+            text = msgspec.json.encode(_abridge(msgspec.json.decode(data))).decode()
     more = "" if len(text) <= EXCERPT_MAX else "..."
     return f"{text[:EXCERPT_MAX]}{more}\n(shortened from {len(data):,} bytes: `{whole}` writes all of it)"
 
 
-def _abridged(value: Any) -> Any:
+def _abridge(value: Any) -> Any:
     """Shorten the texts and lists inside a value, so that its outline remains."""
     if isinstance(value, str) and len(value) > TEXT_MAX:
         return f"{value[:TEXT_MAX]}... {len(value) - TEXT_MAX:,} more"
     if isinstance(value, list):
         items = cast("list[Any]", value)
         more = [f"... {len(items) - ITEMS_MAX:,} more"] if len(items) > ITEMS_MAX else []
-        return [*map(_abridged, items[:ITEMS_MAX]), *more]
+        return [*map(_abridge, items[:ITEMS_MAX]), *more]
     if isinstance(value, dict):
-        return {key: _abridged(item) for key, item in cast("dict[str, Any]", value).items()}
+        return {key: _abridge(item) for key, item in cast("dict[str, Any]", value).items()}
     return value
 
 
@@ -162,7 +162,7 @@ def table(columns: Sequence[str], rows: Sequence[Sequence[str]], *, empty: str) 
         return
     cells = [[printable(cell) for cell in row] for row in rows]
     if is_plain(sys.stdout):
-        _aligned([list(columns), *cells])
+        _write_aligned([list(columns), *cells])
         return
     from rich.console import Console
     from rich.table import Table
@@ -207,7 +207,7 @@ def fields(pairs: Sequence[tuple[str, str]]) -> None:
     sys.stdout.flush()
 
 
-def _aligned(rows: Sequence[Sequence[str]]) -> None:
+def _write_aligned(rows: Sequence[Sequence[str]]) -> None:
     flat = [[" ".join(cell.split()) or "-" for cell in row] for row in rows]
     widths = [max(len(row[index]) for row in flat) for index in range(len(flat[0]))]
     for row in flat:

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from typing import Annotated, Any
 
-import typer
-
 from flowfabric.cli import limiting, output
-from flowfabric.cli.command import Session, connected
+from flowfabric.cli.command import Session
 from flowfabric.cli.limiting import Tenant
-from flowfabric.cli.options import argument, option
+from flowfabric.cli.options import argument, milliseconds, option
 from flowfabric.contract.ids import Namespace
 from flowfabric.contract.limit import lane_quota_name
 from flowfabric.contract.quota import (
@@ -26,20 +24,6 @@ from flowfabric.contract.quota import (
 QuotaName = Annotated[str, argument("QUOTA", "The quota's name; that of a task is kind:<its name>.")]
 MaxRunning = Annotated[int | None, option("--max-running", "How many run at once.")]
 Rate = Annotated[str, option("--rate", "How many start in a period, such as 60/m.")]
-
-
-def add(app: typer.Typer, panel: str) -> None:
-    """Add the commands."""
-    group = typer.Typer(
-        help="Limit how many runs go on at once, and how many start in a period.", no_args_is_help=True
-    )
-    group.command("create")(connected(create))
-    group.command("change")(connected(change))
-    group.command("describe")(connected(describe))
-    group.command("list")(connected(list_quotas))
-    group.command("pause")(connected(pause))
-    group.command("delete")(connected(delete))
-    app.add_typer(group, name="quota", rich_help_panel=panel)
 
 
 def _rows(status: QuotaStatus) -> list[tuple[str, str]]:
@@ -116,7 +100,6 @@ async def pause(
     namespace: Tenant = "default",
 ) -> None:
     """Let no run start for a while."""
-    from flowfabric.client.durations import milliseconds
 
     command = QuotaPause(
         quota_id=quota, namespace=Namespace(namespace), pause_ms=milliseconds(duration, "TIME")
@@ -124,7 +107,7 @@ async def pause(
     await limiting.show(session, "quota.pause", command, _rows)
 
 
-async def list_quotas(session: Session, namespace: Tenant = "default") -> None:
+async def list_(session: Session, namespace: Tenant = "default") -> None:
     """List quotas, also those that tasks have by themselves."""
     page = await (await session.client()).stores.quota.list(QuotaList(namespace=Namespace(namespace)))
     session.show_table(
@@ -144,7 +127,7 @@ async def delete(session: Session, quota: QuotaName, namespace: Tenant = "defaul
     await limiting.delete(session, "quota", quota, command)
 
 
-async def limit_lane(
+async def limit(
     session: Session,
     lane: Annotated[str, argument("QUEUE", "The queue's name.")],
     max_running: MaxRunning = None,

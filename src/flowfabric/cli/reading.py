@@ -10,12 +10,13 @@ import re
 import signal
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+import msgspec
+
+from flowfabric.contract.encoding import as_utf8
 from flowfabric.contract.errors import Misuse
-
-if TYPE_CHECKING:
-    from flowfabric.contract.payloads import Payload
+from flowfabric.contract.payloads import Payload
 
 JSON_TYPE: Final = "application/json"
 STANDARD_INPUT: Final = "-"
@@ -29,7 +30,6 @@ def read_payload(text: str, content_type: str, option: str) -> Payload:
 
     Raises: `Misuse` when it claims to be JSON and is not.
     """
-    from flowfabric.contract.payloads import Payload
 
     if content_type == JSON_TYPE:
         return Payload(read_json(text, option), content_type)
@@ -43,9 +43,6 @@ def read_json(text: str, option: str, *, example: str = EXAMPLE) -> bytes:
 
     Raises: `Misuse` when it is not JSON.
     """
-    import msgspec
-
-    from flowfabric.contract.encoding import as_utf8
 
     data = _read_bytes(text)
     try:

@@ -40,7 +40,7 @@ class Restored(msgspec.Struct, frozen=True, kw_only=True):
     """Violations found by `fsck`."""
     newest_id: ExecutionId | None = None
     newest_created_at_ms: int | None = None
-    """Whatever was submitted later is gone."""
+    """Runs that were submitted later are gone."""
     running: tuple[ExecutionId, ...] = ()
     """Under way when the backup was made: they run again."""
     unfinished: int = 0
@@ -66,14 +66,14 @@ async def restore(
     from flowfabric import backends
     from flowfabric.backends.urls import kind_of, public_url
 
-    url = target.choose_store(server=None, store=store)
+    url = target.choose_store(store)
     for source in sources:
         if not source.exists():
             raise Misuse(f"there is no {source}", next="name the backup's file")
     progress = show_progress("restored")
     match kind_of(url):
         case "valkey":
-            async with _loaded(sources) as copies:
+            async with _load_backups(sources) as copies:
                 await backends.restore(url, copies=copies, progress=progress)
         case "postgres":
             await backends.restore(
@@ -147,7 +147,7 @@ async def _look(url: str) -> Restored:
 
 
 @asynccontextmanager
-async def _loaded(sources: Sequence[Path]) -> AsyncGenerator[list[str]]:
+async def _load_backups(sources: Sequence[Path]) -> AsyncGenerator[list[str]]:
     """Load each backup of a Valkey server into one of its own on this machine; yield their URLs."""
     from flowfabric.provision.valkey import ValkeyServer
 

@@ -11,12 +11,14 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import cache
 from importlib import import_module
+from types import ModuleType
 from typing import Any, Final
 
 import typer
 from typer import core
 
-from flowfabric.cli.commands import COMMANDS, HELP, NAME, WIDTH_MAX, panel
+from flowfabric.cli.command import connected, plain
+from flowfabric.cli.commands import COMMANDS, HELP, NAME, WIDTH_MAX, Command, panel
 
 COMPLETE_VARIABLE: Final = "_FLOWFABRIC_COMPLETE"
 ADMIN: Final = "admin"
@@ -29,7 +31,7 @@ _READS: Final = "get_runtime_param"
 
 
 def build(only: str = "", *, operations: bool = True) -> typer.Typer:
-    """Put the commands together: all of them, or only the module of the named one.
+    """Put the commands together: all of them, or only the named one.
 
     `operations` adds the operations of the contract under `admin`.
     """
@@ -42,11 +44,28 @@ def build(only: str = "", *, operations: bool = True) -> typer.Typer:
         rich_markup_mode=None,
         context_settings={"help_option_names": ["-h", "--help"], "max_content_width": WIDTH_MAX},
     )
-    chosen = [COMMANDS[only]] if only in COMMANDS else COMMANDS.values()
-    for module, title in dict.fromkeys((command.module, command.panel) for command in chosen):
-        more = {"operations": operations} if module == ADMIN else {}
-        import_module(f"flowfabric.cli.{module}").add(app, title, **more)
+    for name in [only] if only in COMMANDS else COMMANDS:
+        command = COMMANDS[name]
+        module = import_module(f"flowfabric.cli.{command.module}")
+        if name == ADMIN:
+            group = module.build(command.summary, operations=operations)
+            app.add_typer(group, name=name, rich_help_panel=command.panel)
+        elif command.verbs:
+            group = typer.Typer(help=command.summary, no_args_is_help=True)
+            for verb in command.verbs.split():
+                group.command(verb)(_function(module, verb, command))
+            app.add_typer(group, name=name, rich_help_panel=command.panel)
+        else:
+            # `submit` answers surplus arguments with an error that shows them as --input.
+            settings = {"allow_extra_args": name == "submit"}
+            register = app.command(name, rich_help_panel=command.panel, context_settings=settings)
+            register(module.serve_command() if name == "serve" else _function(module, name, command))
     return app
+
+
+def _function(module: ModuleType, name: str, command: Command) -> Callable[..., None]:
+    body = getattr(module, f"{name}_" if name in ("list", "set") else name.replace("-", "_"))
+    return (plain if command.is_plain else connected)(body, stays=command.stays)
 
 
 def run(arguments: Sequence[str]) -> None:

@@ -6,10 +6,8 @@ import re
 from pathlib import Path
 from typing import Annotated, Final
 
-import typer
-
 from flowfabric.cli import output
-from flowfabric.cli.command import Session, plain
+from flowfabric.cli.command import Session
 from flowfabric.cli.options import argument
 from flowfabric.contract.errors import Misuse
 
@@ -63,11 +61,6 @@ __pycache__/
 """
 
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
-
-
-def add(app: typer.Typer, panel: str) -> None:
-    """Add the command."""
-    app.command("new", rich_help_panel=panel)(plain(new))
 
 
 async def new(

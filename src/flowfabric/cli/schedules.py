@@ -7,10 +7,8 @@ from collections.abc import Awaitable
 from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Any
 
-import typer
-
 from flowfabric.cli import known, output
-from flowfabric.cli.command import Session, connected
+from flowfabric.cli.command import Session
 from flowfabric.cli.fitting import check_fits
 from flowfabric.cli.identify import short
 from flowfabric.cli.options import NamespaceName, argument, option
@@ -46,22 +44,7 @@ OverlapWord = Annotated[
 CatchUpWord = Annotated[str, option("--catch-up WORD", "After a pause: none, latest or all, up to 100.")]
 
 
-def add(app: typer.Typer, panel: str) -> None:
-    """Add the commands."""
-    group = typer.Typer(
-        help="Run tasks by the clock: set a schedule, pause it, run it now.", no_args_is_help=True
-    )
-    group.command("list")(connected(list_schedules))
-    group.command("describe")(connected(describe))
-    group.command("set")(connected(set_schedule))
-    group.command("pause")(connected(pause))
-    group.command("resume")(connected(resume))
-    group.command("trigger")(connected(trigger))
-    group.command("delete")(connected(delete))
-    app.add_typer(group, name="schedule", rich_help_panel=panel)
-
-
-async def list_schedules(session: Session, namespace: NamespaceName = "default") -> None:
+async def list_(session: Session, namespace: NamespaceName = "default") -> None:
     """List schedules by name: when each runs next, and how its last run went."""
     found = await _read_all(await session.client(), namespace)
     now_ms = time.time_ns() // 1_000_000
@@ -88,7 +71,7 @@ async def describe(session: Session, name: Name, namespace: NamespaceName = "def
     """Show a schedule: its next times, its last run, and the input of its runs."""
     client = await session.client()
     command = ScheduleDescribe(name=name, namespace=ids.Namespace(namespace))
-    info = await _known(client, name, namespace, client.stores.schedule.describe(command))
+    info = await _call_by_name(client, name, namespace, client.stores.schedule.describe(command))
     if session.as_json:
         output.document(info)
         return
@@ -113,7 +96,7 @@ async def describe(session: Session, name: Name, namespace: NamespaceName = "def
     output.fields([(label, value) for label, value in facts if value])
 
 
-async def set_schedule(  # noqa: PLR0913, PLR0917 -- options, each given by name on the command line
+async def set_(  # noqa: PLR0913, PLR0917 -- options, each given by name on the command line
     session: Session,
     name: Name,
     expression: Annotated[str, argument("SCHEDULE", 'Cron in quotes, such as "0 6 * * *", @daily, or 15m.')],
@@ -173,7 +156,7 @@ async def pause(
     """Start no further runs, also after a deployment. A run that goes on is not touched."""
     client = await session.client()
     command = SchedulePause(name=name, namespace=ids.Namespace(namespace), actor="cli", reason=reason)
-    info = await _known(client, name, namespace, client.stores.schedule.pause(command))
+    info = await _call_by_name(client, name, namespace, client.stores.schedule.pause(command))
     session.show_line(info, f"{info.name}: paused; `flowfabric schedule resume` lets it run again")
 
 
@@ -189,7 +172,7 @@ async def resume(
     chosen = None if catch_up is None else word_of(CatchUp, "--catch-up", catch_up)
     client = await session.client()
     command = ScheduleResume(name=name, namespace=ids.Namespace(namespace), catch_up=chosen)
-    info = await _known(client, name, namespace, client.stores.schedule.resume(command))
+    info = await _call_by_name(client, name, namespace, client.stores.schedule.resume(command))
     following = f"next {_local(info.next_at_ms[0], info.timezone)}" if info.next_at_ms else "runs again"
     session.show_line(info, f"{info.name}: {following}")
 
@@ -207,7 +190,7 @@ async def trigger(
     command = ScheduleTrigger(
         name=name, namespace=ids.Namespace(namespace), beside=beside, idempotency_key=ids.mint_uuid()
     )
-    reply = await _known(client, name, namespace, client.stores.schedule.trigger(command))
+    reply = await _call_by_name(client, name, namespace, client.stores.schedule.trigger(command))
     if session.as_json:
         output.document(reply)
         return
@@ -220,7 +203,7 @@ async def delete(session: Session, name: Name, namespace: NamespaceName = "defau
     client = await session.client()
     reply = await client.stores.schedule.delete(ScheduleDelete(name=name, namespace=ids.Namespace(namespace)))
     if not reply.existed:
-        raise await _unknown(client, name, namespace)
+        raise await _not_found(client, name, namespace)
     session.show_line(reply, f"{name}: deleted")
 
 
@@ -232,15 +215,15 @@ async def _read_all(client: Client, namespace: str) -> list[ScheduleInfo]:
     return [info async for page in pages(client.stores.schedule.list, query) for info in page.schedules]
 
 
-async def _known(client: Client, name: str, namespace: str, call: Awaitable[Any]) -> Any:
+async def _call_by_name(client: Client, name: str, namespace: str, call: Awaitable[Any]) -> Any:
     """Do something to a schedule; when there is none of this name, say which may have been meant."""
     try:
         return await call
     except ScheduleNotFound as error:
-        raise await _unknown(client, name, namespace) from error
+        raise await _not_found(client, name, namespace) from error
 
 
-async def _unknown(client: Client, name: str, namespace: str) -> Exception:
+async def _not_found(client: Client, name: str, namespace: str) -> Exception:
     names = [info.name for info in await _read_all(client, namespace)]
     return ScheduleNotFound(
         f"there is no schedule {name}{known.suggest(name, names)}",

@@ -7,23 +7,15 @@ import os
 from collections.abc import Callable
 from typing import Annotated, Any, Final
 
-import typer
-
 from flowfabric.cli import output
-from flowfabric.cli.command import COMMON_OPTIONS, Session, connected, make
-from flowfabric.cli.options import NamespaceName, argument, option
+from flowfabric.cli.command import COMMON_OPTIONS, Session, make
+from flowfabric.cli.options import NamespaceName, argument, milliseconds, option
 from flowfabric.contract.errors import Misuse
 
 Reference = Annotated[str, argument("APP", "module:app, module, or a file such as app.py.")]
 LEVELS: Final = "debug|info|warning|error"
 FORMATS: Final = "auto|text|json"
 PARTITIONED: Final = ("flow", "budget", "quota")
-
-
-def add(app: typer.Typer, panel: str) -> None:
-    """Add the commands."""
-    app.command("serve", rich_help_panel=panel)(serve_command())
-    app.command("worker", rich_help_panel=panel)(connected(worker, stays=True))
 
 
 # serve ------------------------------------------------------------------------------------------------------------
@@ -141,7 +133,6 @@ async def worker(  # noqa: PLR0913, PLR0917 -- options, each given by name on th
     The first signal lets running tasks finish within the drain timeout and hands the others back; a second one hands
     them back at once. It needs nothing but the URL of a server (and its token) or of a store.
     """
-    from flowfabric.client.durations import milliseconds
     from flowfabric.client.tokens import find_token
     from flowfabric.worker.entry import WorkerSettings, work
     from flowfabric.worker.loading import load_app

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import importlib
 import sys
 import traceback
@@ -16,6 +17,10 @@ if TYPE_CHECKING:
 FOREIGN: Final = frozenset({"site-packages", "dist-packages", ".venv"})
 FLOWFABRIC: Final = Path(__file__).resolve().parents[1]
 """It may be in the app's folder, and is not to be imported twice."""
+LOOK_EVERY_S: Final = 1.0
+SETTLE_S: Final = 0.1
+
+Stamp = tuple[int, int]
 
 
 class AppSource:
@@ -55,7 +60,7 @@ class AppSource:
             return load_app(self.reference)
         except AppBroken as error:
             if error.__cause__ is not None:
-                self._add(_blamed(error.__cause__))
+                self._add(_files_of_error(error.__cause__))
             raise
         finally:
             self._note()
@@ -77,7 +82,7 @@ class AppSource:
             self._files |= {path for path in paths if path is not None and _belongs(path, home)}
 
 
-def _blamed(error: BaseException) -> Iterator[Path]:
+def _files_of_error(error: BaseException) -> Iterator[Path]:
     """Yield the files that kept an app from loading: no module tells of them, and one may be yet to be written."""
     for frame in traceback.extract_tb(error.__traceback__):
         yield Path(frame.filename)
@@ -101,3 +106,51 @@ def _belongs(path: Path, home: Path) -> bool:
         and not FOREIGN.intersection(path.relative_to(home).parts)
         and not path.is_relative_to(FLOWFABRIC)
     )
+
+
+class Watch:
+    """Polls files for changes, which works on every platform.
+
+    Make it before the files are read, so that no change falls in between.
+    """
+
+    def __init__(self, files: Iterable[Path]) -> None:
+        self._seen: dict[Path, Stamp | None] = {}
+        self.add(files)
+
+    def add(self, files: Iterable[Path]) -> None:
+        """Watch these files too; those watched already keep what was last seen of them."""
+        for path in files:
+            if path not in self._seen:
+                self._seen[path] = _stamp(path)
+
+    def look(self) -> list[Path]:
+        """Return the files that changed since the last look, appeared or went away."""
+        changed: list[Path] = []
+        for path, before in self._seen.items():
+            now = _stamp(path)
+            if now != before:
+                self._seen[path] = now
+                changed.append(path)
+        return changed
+
+    async def wait_change(self) -> list[Path]:
+        """Wait until files changed and return which; a burst of writes counts as one change."""
+        changed = self.look()
+        while not changed:
+            await asyncio.sleep(LOOK_EVERY_S)
+            changed = self.look()
+        while True:
+            await asyncio.sleep(SETTLE_S)
+            more = self.look()
+            if not more:
+                return changed
+            changed += more
+
+
+def _stamp(path: Path) -> Stamp | None:
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    return status.st_mtime_ns, status.st_size

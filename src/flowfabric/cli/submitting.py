@@ -7,16 +7,14 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
-import typer
 
 from flowfabric.cli import known, output
 from flowfabric.cli.awaiting import ANSWER_WITHIN_S, finish, follow
-from flowfabric.cli.command import Session, connected
-from flowfabric.cli.fitting import check_fits
+from flowfabric.cli.command import Session
+from flowfabric.cli.fitting import check_fits, show_task
 from flowfabric.cli.identify import short
-from flowfabric.cli.options import NamespaceName, Timeout, Wait, argument, option
+from flowfabric.cli.options import NamespaceName, Timeout, Wait, argument, milliseconds, option
 from flowfabric.cli.reading import JSON_TYPE, read_json, read_payload
-from flowfabric.cli.tasks import show_task
 from flowfabric.contract import ids
 from flowfabric.contract.errors import FlowFabricError, Misuse
 from flowfabric.contract.execution import (
@@ -57,13 +55,6 @@ Unchecked = Annotated[
 ]
 
 
-def add(app: typer.Typer, panel: str) -> None:
-    """Add the command."""
-    # Surplus arguments get an error that shows them as --input.
-    settings = {"allow_extra_args": True}
-    app.command("submit", rich_help_panel=panel, context_settings=settings)(connected(submit))
-
-
 async def submit(  # noqa: PLR0913, PLR0917 -- options, each given by name on the command line
     session: Session,
     kind: Kind = None,
@@ -86,7 +77,6 @@ async def submit(  # noqa: PLR0913, PLR0917 -- options, each given by name on th
     help_task: HelpTask = None,
 ) -> int | None:
     """Submit a task and print the id of its run."""
-    from flowfabric.client.durations import milliseconds
 
     if help_task is not None:
         await show_task(session, help_task, namespace)
@@ -190,7 +180,6 @@ def _read_policy(text: str | None) -> Any:
 async def _from_now(client: Client, length: str | None, option: str) -> int | None:
     if length is None:
         return None
-    from flowfabric.client.durations import milliseconds
 
     stores: Any = client.stores
     now_ms: int = await stores.now_ms()

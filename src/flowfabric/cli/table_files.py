@@ -7,13 +7,17 @@ from __future__ import annotations
 
 import csv
 import sys
-from collections.abc import Generator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from datetime import datetime
+from importlib import import_module
 from pathlib import Path
-from typing import IO, Any, Final, Protocol, cast
+from typing import Any, Final
 
 import msgspec
+
+from flowfabric.cli.backing_up import check_destination
+from flowfabric.contract.errors import Misuse
 
 ROWS_AT_ONCE: Final = 1_000
 """Rows of a Parquet file that are held until they are written."""
@@ -21,152 +25,88 @@ _FORMULA: Final = ("=", "+", "-", "@", "\t", "\r")
 """How cells begin that spreadsheets calculate, also when they are quoted."""
 
 
-class Table(Protocol):
-    """Takes rows."""
-
-    written: int
-
-    def write(self, row: Mapping[str, Any]) -> None:
-        """Write a row."""
-        ...
-
-    def close(self) -> None:
-        """Write what is left."""
-        ...
-
-
-class Lines:
-    """A JSON object a line, to standard output unless there is a file."""
-
-    def __init__(self, file: IO[bytes] | None = None) -> None:
-        self._file = file if file is not None else sys.stdout.buffer
-        self._is_own = file is not None
-        self.written = 0
-
-    def __enter__(self) -> Lines:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def write(self, row: Mapping[str, Any]) -> None:
-        """Write a row."""
-        self._file.write(msgspec.json.encode(row) + b"\n")
-        self.written += 1
-
-    def close(self) -> None:
-        """Write what is left."""
-        if self._is_own:
-            self._file.close()
-        else:
-            self._file.flush()
-
-
-class Cells:
-    """Comma-separated values, in the encoding that spreadsheets recognize."""
-
-    def __init__(self, path: Path, columns: Mapping[str, type]) -> None:
-        self._file = path.open("w", encoding="utf-8-sig", newline="")
-        self._rows = csv.writer(self._file)
-        self._rows.writerow(columns)
-        self.written = 0
-
-    def write(self, row: Mapping[str, Any]) -> None:
-        """Write a row."""
-        self._rows.writerow(map(_cell, row.values()))
-        self.written += 1
-
-    def close(self) -> None:
-        """Write what is left."""
-        self._file.close()
-
-
-class Parquet:
-    """Typed columns; what may be any JSON is text."""
-
-    def __init__(self, path: Path, columns: Mapping[str, type]) -> None:
-        try:
-            import pyarrow  # pyright: ignore[reportMissingTypeStubs] -- an extra, which comes without
-            from pyarrow import parquet  # pyright: ignore[reportMissingTypeStubs]
-        except ImportError as error:
-            from flowfabric.contract.errors import Misuse
-
-            raise Misuse(
-                "writing Parquet needs a library that is not installed",
-                next="pip install 'flowfabric[parquet]'",
-            ) from error
-        self._arrow: Any = pyarrow
-        arrow, writers = self._arrow, cast("Any", parquet)
-        types: dict[type, Any] = {
-            int: arrow.int64(),
-            float: arrow.float64(),
-            datetime: arrow.timestamp("ms", "UTC"),
-        }
-        self._schema = arrow.schema(
-            [(name, types.get(kind, arrow.string())) for name, kind in columns.items()]
-        )
-        self._file = writers.ParquetWriter(path, self._schema)
-        self._rows: list[Mapping[str, Any]] = []
-        self._columns = columns
-        self.written = 0
-
-    def write(self, row: Mapping[str, Any]) -> None:
-        """Write a row."""
-        self._rows.append(
-            {
-                name: _plain(row[name]) if kind in (dict, object) else row[name]
-                for name, kind in self._columns.items()
-            }
-        )
-        self.written += 1
-        if len(self._rows) == ROWS_AT_ONCE:
-            self._flush()
-
-    def close(self) -> None:
-        """Write what is left."""
-        self._flush()
-        self._file.close()
-
-    def _flush(self) -> None:
-        if self._rows:
-            self._file.write_table(self._arrow.Table.from_pylist(self._rows, schema=self._schema))
-            self._rows = []
+Write = Callable[[Mapping[str, Any]], object]
+"""Writes one row."""
 
 
 @contextmanager
-def opened(destination: Path | None, columns: Mapping[str, type]) -> Generator[Table]:
+def open_table(destination: Path | None, columns: Mapping[str, type]) -> Generator[Write]:
     """Open a new file by what its name ends with; without one write JSON lines to standard output.
 
     Raises: Misuse for a name that says nothing, and for a file that exists.
     """
     if destination is None:
-        with Lines() as lines:
-            yield lines
+        try:
+            yield lambda row: sys.stdout.buffer.write(msgspec.json.encode(row) + b"\n")
+        finally:
+            sys.stdout.buffer.flush()
         return
     from flowfabric.backends import copies
-    from flowfabric.cli.backing_up import check_destination
-    from flowfabric.contract.errors import Misuse
 
     check_destination(destination)
-    kind = destination.suffix.lower()
-    if kind not in (".jsonl", ".ndjson", ".parquet", ".csv"):
+    formats = {".jsonl": _json_lines, ".ndjson": _json_lines, ".parquet": _parquet, ".csv": _csv}
+    open_file = formats.get(destination.suffix.lower())
+    if open_file is None:
         raise Misuse(f"{destination} has no kind of file", next="end its name with .jsonl, .parquet or .csv")
     partial = copies.partial_name(destination)
     try:
-        table: Table = (
-            Parquet(partial, columns)
-            if kind == ".parquet"
-            else Cells(partial, columns)
-            if kind == ".csv"
-            else Lines(partial.open("wb"))
-        )
-        try:
-            yield table
-        finally:
-            table.close()
+        with open_file(partial, columns) as write:
+            yield write
         copies.publish(partial, destination)
     finally:
         copies.remove(partial)
+
+
+@contextmanager
+def _json_lines(path: Path, _: Mapping[str, type]) -> Generator[Write]:
+    with path.open("wb") as file:
+        yield lambda row: file.write(msgspec.json.encode(row) + b"\n")
+
+
+@contextmanager
+def _csv(path: Path, columns: Mapping[str, type]) -> Generator[Write]:
+    """Comma-separated values, in the encoding that spreadsheets recognize."""
+    with path.open("w", encoding="utf-8-sig", newline="") as file:
+        rows = csv.writer(file)
+        rows.writerow(columns)
+        yield lambda row: rows.writerow(map(_cell, row.values()))
+
+
+@contextmanager
+def _parquet(path: Path, columns: Mapping[str, type]) -> Generator[Write]:
+    """Typed columns; those that may hold any JSON are text."""
+    try:
+        arrow, parquet = import_module("pyarrow"), import_module("pyarrow.parquet")
+    except ImportError as error:
+        raise Misuse(
+            "writing Parquet needs a library that is not installed", next="pip install 'flowfabric[parquet]'"
+        ) from error
+    types: dict[type, Any] = {
+        int: arrow.int64(),
+        float: arrow.float64(),
+        datetime: arrow.timestamp("ms", "UTC"),
+    }
+    schema = arrow.schema([(name, types.get(kind, arrow.string())) for name, kind in columns.items()])
+    rows: list[Mapping[str, Any]] = []
+
+    def flush() -> None:
+        file.write_table(arrow.Table.from_pylist(rows, schema=schema))
+        rows.clear()
+
+    def write(row: Mapping[str, Any]) -> None:
+        rows.append(
+            {
+                name: _plain(row[name]) if kind in (dict, object) else row[name]
+                for name, kind in columns.items()
+            }
+        )
+        if len(rows) == ROWS_AT_ONCE:
+            flush()
+
+    with parquet.ParquetWriter(path, schema) as file:
+        yield write
+        if rows:
+            flush()
 
 
 def _plain(value: Any) -> str | None:

@@ -50,7 +50,7 @@ def choose(*, server: str | None, store: str | None, token: str | None) -> Targe
     return Target(url=server or store or choose_url(), token=None if store else token)
 
 
-def choose_store(*, server: str | None, store: str | None) -> str:
+def choose_store(store: str | None) -> str:
     """Choose the store that maintenance works on: a server's URL does not name one.
 
     Raises: `Misuse` when no store is named and no `dev` runs here.
@@ -60,10 +60,10 @@ def choose_store(*, server: str | None, store: str | None) -> str:
     if store:
         return store
     url = os.environ.get(URL_VARIABLE, "")
-    if not server and url and not Target(url=url, token=None).is_server:
+    if url and not Target(url=url, token=None).is_server:
         return url
     dev = find_running_dev(Path.cwd())
-    if dev is not None and server in (None, dev.url):
+    if dev is not None:
         return dev.store
     raise Misuse(
         "this works on the store itself, and none is named",

@@ -4,23 +4,15 @@ from __future__ import annotations
 
 import os
 from datetime import UTC, datetime, timedelta
+from secrets import token_urlsafe
 from typing import Annotated
 
-import typer
-
 from flowfabric.cli import output
-from flowfabric.cli.command import Session, plain
-from flowfabric.cli.options import argument, option
+from flowfabric.cli.command import Session
+from flowfabric.cli.options import argument, milliseconds, option
 from flowfabric.contract.errors import Misuse
 
 Names = list[str] | None
-
-
-def add(app: typer.Typer, panel: str) -> None:
-    """Add the commands."""
-    group = typer.Typer(help="Make tokens that let people and programs use a server.", no_args_is_help=True)
-    group.command("new")(plain(new))
-    app.add_typer(group, name="token", rich_help_panel=panel)
 
 
 async def new(
@@ -47,7 +39,6 @@ async def new(
     ] = None,
 ) -> None:
     """Make a token, and show it once. The server's entry holds a hash, which does not give the token away."""
-    from secrets import token_urlsafe
 
     from flowfabric.server.tokens import HASHED, digest_of, read_token
 
@@ -68,7 +59,6 @@ async def new(
 
 def _instant(text: str | None) -> str:
     """Return an instant as entries have it; a duration counts from now."""
-    from flowfabric.client.durations import milliseconds
 
     if not text or not text[-1].isalpha() or text[-1] in "zZ":
         return text or ""

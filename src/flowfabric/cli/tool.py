@@ -1,24 +1,16 @@
-"""`flowfabric completion` and `flowfabric version`: about the command line itself."""
+"""`flowfabric completion`, `version` and `mcp`: about the tool itself, for shells and assistants."""
 
 from __future__ import annotations
 
 import os
 from typing import Annotated, Final
 
-import typer
-
-from flowfabric.cli.command import Session, plain
+from flowfabric.cli.command import Session
 from flowfabric.cli.commands import NAME
 from flowfabric.cli.options import argument
 from flowfabric.contract.errors import Misuse
 
 SHELLS: Final = ("bash", "zsh", "fish")
-
-
-def add(app: typer.Typer, panel: str) -> None:
-    """Add the commands."""
-    app.command("completion", rich_help_panel=panel)(plain(completion))
-    app.command("version", rich_help_panel=panel)(plain(version))
 
 
 async def completion(
@@ -52,3 +44,18 @@ async def version(session: Session) -> None:
         {"flowfabric": __version__, "python": platform.python_version(), "sqlite": sqlite3.sqlite_version},
         f"flowfabric {__version__} (Python {platform.python_version()}, SQLite {sqlite3.sqlite_version})",
     )
+
+
+async def mcp(session: Session) -> None:
+    """Give an assistant tools that start, watch, explain and approve runs, over standard input and output.
+
+    It speaks the Model Context Protocol, and the assistant's program starts it. There are only the tools that the token
+    allows: `flowfabric token new` makes one for it.
+    """
+    try:
+        from flowfabric.mcp.serving import serve
+    except ModuleNotFoundError as error:
+        if (error.name or "").partition(".")[0] not in ("mcp", "mcp_types"):
+            raise
+        raise Misuse("this takes the package mcp", next="pip install 'flowfabric[mcp]'") from error
+    await serve(await session.client())

@@ -3,38 +3,32 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
-import typer
+import msgspec
+from msgspec.structs import replace
 
-from flowfabric.cli.command import Session, connected
-from flowfabric.contract.errors import Refused
-
-if TYPE_CHECKING:
-    from flowfabric.contract.backend import Stores
-    from flowfabric.contract.versions import VersionInfo
+from flowfabric.cli import known, output
+from flowfabric.cli.command import Session
+from flowfabric.cli.options import NamespaceName, option
+from flowfabric.contract.backend import Stores
+from flowfabric.contract.errors import Misuse, Refused
+from flowfabric.contract.ids import Namespace
+from flowfabric.contract.paging import pages
+from flowfabric.contract.versions import VersionInfo, VersionList, VersionRetire
 
 SETTLES_S: Final = 1.5
 
-NamespaceName = Annotated[str, typer.Option("--namespace", metavar="NAME", help="The tenant.")]
 Retire = Annotated[
-    str | None,
-    typer.Option("--retire", metavar="VERSION", help="Have it finish its runs and leave new ones to others."),
+    str | None, option("--retire VERSION", "Have it finish its runs and leave new ones to others.")
 ]
-Resume = Annotated[
-    str | None, typer.Option("--resume", metavar="VERSION", help="Let a retired version begin runs again.")
-]
+Resume = Annotated[str | None, option("--resume VERSION", "Let a retired version begin runs again.")]
 
 
 class VersionNotFound(Refused):
     """No live worker and no unfinished run has this version."""
 
     code = "version_not_found"
-
-
-def add(app: typer.Typer, panel: str) -> None:
-    """Add the command."""
-    app.command("versions", rich_help_panel=panel)(connected(versions))
 
 
 async def versions(
@@ -44,10 +38,6 @@ async def versions(
 
     Workers get their version from FLOWFABRIC_VERSION. A version begins new runs until it is retired.
     """
-    from flowfabric.cli import known, output
-    from flowfabric.contract.errors import Misuse
-    from flowfabric.contract.ids import Namespace
-    from flowfabric.contract.versions import VersionRetire
 
     if retire is not None and resume is not None:
         raise Misuse("give --retire or --resume, not both")
@@ -72,11 +62,9 @@ async def versions(
         found = await _count(stores, namespace)
     verdicts = [_verdict(each, found) for each in found]
     if session.as_json:
-        import msgspec
-
         rows = zip(found, verdicts, strict=True)
         output.document(
-            {"versions": [{**msgspec.to_builtins(each), "may_stop": said == "yes"} for each, said in rows]}
+            {"versions": [{**msgspec.to_builtins(each), "may_stop": word == "yes"} for each, word in rows]}
         )
         return
     output.table(
@@ -98,22 +86,14 @@ async def versions(
 
 async def _count(stores: Stores, namespace: str) -> list[VersionInfo]:
     """Add up all pages."""
-    from msgspec.structs import replace
-
-    from flowfabric.contract.ids import Namespace
-    from flowfabric.contract.versions import VersionList
 
     found: dict[str, VersionInfo] = {}
-    command = VersionList(namespace=Namespace(namespace))
-    while True:
-        page = await stores.worker.list_versions(command)
+    async for page in pages(stores.worker.list_versions, VersionList(namespace=Namespace(namespace))):
         for each in page.versions:
             before = found.get(each.version)
             runs, running = (before.runs, before.running) if before is not None else (0, 0)
             found[each.version] = replace(each, runs=runs + each.runs, running=running + each.running)
-        if page.next_cursor is None:
-            return [found[name] for name in sorted(found)]
-        command = replace(command, cursor=page.next_cursor)
+    return [found[name] for name in sorted(found)]
 
 
 def _verdict(version: VersionInfo, found: list[VersionInfo]) -> str:

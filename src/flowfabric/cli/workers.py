@@ -5,10 +5,8 @@ from __future__ import annotations
 import time
 from typing import Annotated
 
-import typer
-
 from flowfabric.cli import known, output
-from flowfabric.cli.command import Session, connected
+from flowfabric.cli.command import Session
 from flowfabric.cli.options import NamespaceName, argument, option
 from flowfabric.contract.errors import Refused
 from flowfabric.contract.ids import Namespace, WorkerInstance
@@ -21,15 +19,7 @@ class WorkerNotFound(Refused):
     code = "worker_not_found"
 
 
-def add(app: typer.Typer, panel: str) -> None:
-    """Add the commands."""
-    group = typer.Typer(help="Look at workers; declare one dead.", no_args_is_help=True)
-    group.command("list")(connected(workers_list))
-    group.command("mark-dead")(connected(mark_dead))
-    app.add_typer(group, name="workers", rich_help_panel=panel)
-
-
-async def workers_list(session: Session, namespace: NamespaceName = "default") -> None:
+async def list_(session: Session, namespace: NamespaceName = "default") -> None:
     """List the registered worker instances, what they run and how many leases they hold.
 
     STUCK counts tasks that were told to stop and run on; the worker's log names them.

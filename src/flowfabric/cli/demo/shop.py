@@ -246,7 +246,7 @@ USUAL: Final = {
 }
 
 
-def _known(name: str, usual: Usual) -> None:
+def _add_task(name: str, usual: Usual) -> None:
     async def again(order: int, customer: str = "Ada") -> str:
         """Do it again; this time it works."""
         await asyncio.sleep(usual.seconds)
@@ -256,4 +256,4 @@ def _known(name: str, usual: Usual) -> None:
 
 
 for _name, _usual in USUAL.items():
-    _known(_name, _usual)
+    _add_task(_name, _usual)
