@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from typing import Any, Protocol
 
+from flowfabric.backends.definitions import decode_document
 from flowfabric.backends.vectors import NUMBERS, VECTORS
 from flowfabric.contract.attempt import AttemptRecord, Failure
 from flowfabric.contract.execution import ExecutionRecord
-from flowfabric.contract.ids import WorkerId, WorkerInstance
-from flowfabric.contract.lease import LeaseRecord
+from flowfabric.contract.ids import ExecutionId, Namespace, WorkerId, WorkerInstance
+from flowfabric.contract.lease import ExpiredLease, Lease, LeaseRecord
+from flowfabric.contract.payloads import Payload
 from flowfabric.contract.states import AttemptRecordState, AttemptType, StreamClosedReason
 
 
@@ -25,7 +27,7 @@ class Named(Protocol):
 def record_of(row: Named, attempt_failure: Failure | None, **nested: Any) -> ExecutionRecord:
     """Build a record; `nested` are the fields that the store has decoded itself.
 
-    Missing values of a damaged record become 0, so that fsck can say what is wrong with it.
+    Missing values of a damaged record become 0, so that fsck can report the damage.
     """
     lease = None
     if row["lease_id"] is not None:
@@ -92,6 +94,66 @@ def attempt_of(row: Named, failure: Failure | None) -> AttemptRecord:
         stream_closed_at_ms=row["stream_closed_at_ms"],
         stream_closed_reason=StreamClosedReason(reason) if reason is not None else None,
         failure=failure,
+    )
+
+
+def lease_of(
+    execution_id: ExecutionId,
+    row: Named,
+    document: bytes,
+    tags: dict[str, str],
+    payload: Payload,
+    sequence: int,
+) -> Lease:
+    """Build a claimed lease as `rules.lease.view` does, without the cost of the whole record.
+
+    `document` is the stored definition, `sequence` the last one of the attempt's stream.
+    """
+    definition = decode_document(document)
+    retry = definition.policy.retry_policy
+    expires_at_ms, ttl_ms = row["expires_at_ms"] or 0, row["ttl_ms"] or 0
+    return Lease(
+        execution_id=execution_id,
+        namespace=definition.namespace,
+        lane=definition.lane,
+        route=definition.route,
+        kind=definition.kind,
+        priority=row["priority"],
+        input=payload,
+        tags=tags,
+        policy=definition.policy,
+        idempotency_key=definition.idempotency_key,
+        traceparent=definition.traceparent,
+        lease_id=row["lease_id"],
+        lease_epoch=row["lease_epoch"],
+        lease_ttl_ms=ttl_ms,
+        lease_expires_at_ms=expires_at_ms,
+        renewal_deadline_ms=expires_at_ms - ttl_ms // 3,
+        attempt_id=row["attempt_id"],
+        attempt_index=row["attempt_index"],
+        attempt_type=AttemptType(row["attempt_type"]),
+        resumed=row["attempt_epoch"] != row["lease_epoch"],
+        attempt_timeout_at_ms=row["timeout_at_ms"],
+        deadline_at_ms=row["deadline_at_ms"],
+        retry_count=row["retry_count"],
+        max_retries=retry.max_retries if retry is not None else 0,
+        frame_sequence=sequence,
+        created_at_ms=row["created_at_ms"],
+        creator=definition.creator,
+    )
+
+
+def lost_lease_of(execution_id: ExecutionId, namespace: str, row: Named) -> ExpiredLease:
+    """Build an entry of the list of lost leases."""
+    return ExpiredLease(
+        execution_id=execution_id,
+        namespace=Namespace(namespace),
+        lease_id=row["lease_id"],
+        lease_epoch=row["lease_epoch"],
+        worker_instance=row["worker_instance"],
+        expires_at_ms=row["lost_at_ms"],
+        attempt_index=row["attempt_index"],
+        reason=row["lost_reason"] or "lease_expired",
     )
 
 

@@ -14,11 +14,11 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Final
 
-from flowfabric.backends.definitions import decode_document
+from flowfabric.backends.columns import lease_of
 from flowfabric.backends.postgres.batching import Batch
 from flowfabric.backends.postgres.calling import CALL_TIMEOUT_S
 from flowfabric.backends.postgres.catalog import STALE, Catalog
-from flowfabric.backends.postgres.record import Named, decode_tags, execution_id_of
+from flowfabric.backends.postgres.record import decode_tags, execution_id_of
 from flowfabric.backends.postgres.store import Store
 from flowfabric.backends.reply import Again
 from flowfabric.backends.wakeups import Topic
@@ -26,7 +26,6 @@ from flowfabric.contract import limits
 from flowfabric.contract.errors import Corrupt, FlowFabricError, OutcomeUnknown, Unavailable
 from flowfabric.contract.lease import Lease, LeaseClaim
 from flowfabric.contract.payloads import Payload
-from flowfabric.contract.states import AttemptType
 
 IN_USE: Final = "claim_in_use"
 """What the function answers a claim whose id is being used elsewhere; a claim that found only what others hold is
@@ -125,20 +124,18 @@ class Claims:
             command.claim_id,
         )
         inputs = await self._inputs([row["seq"] for row in rows if row["input"] is None])
-        found: list[tuple[tuple[int, int, str], Lease]] = []
-        for row in rows:
+        leases: list[Lease] = []
+        for row in sorted(rows, key=lambda row: (-row["priority"], row["eligible_since_ms"], row["id"])):
             if row["document"] is None:
                 raise Corrupt(f"run {row['id']} has lost its definition")
-            data = row["input"]
-            if data is None:
-                data = inputs.get(row["seq"])
+            data = row["input"] if row["input"] is not None else inputs.get(row["seq"])
             if data is None:
                 # It has ended since then, and is gone.
                 continue
-            order = (-row["priority"], row["eligible_since_ms"], row["id"])
-            found.append((order, lease_from(row, row["document"], Payload(data, row["input_type"]))))
-        found.sort(key=_order_of)
-        return tuple(lease for _, lease in found)
+            run, payload = execution_id_of(row["partition"], row["id"]), Payload(data, row["input_type"])
+            tags = decode_tags(row["tags"])
+            leases.append(lease_of(run, row, row["document"], tags, payload, row["frame_sequence"]))
+        return tuple(leases)
 
     async def _inputs(self, seqs: Sequence[int]) -> Mapping[int, bytes]:
         """Read the inputs of leases; of what ended and was trimmed meanwhile there is none any more."""
@@ -158,43 +155,3 @@ class Claims:
 def _as_text(routes: tuple[int, ...]) -> str:
     """Write routes as the text of an array, the same for all claims that look at the same ones."""
     return f"{{{','.join(map(str, sorted(routes)))}}}"
-
-
-def _order_of(found: tuple[tuple[int, int, str], Lease]) -> tuple[int, int, str]:
-    return found[0]
-
-
-def lease_from(row: Named, document: bytes, payload: Payload) -> Lease:
-    """Build a lease as its holder gets it from what a function answers."""
-    definition = decode_document(document)
-    retry = definition.policy.retry_policy
-    expires_at_ms, ttl_ms = row["expires_at_ms"], row["ttl_ms"]
-    return Lease(
-        execution_id=execution_id_of(row["partition"], row["id"]),
-        namespace=definition.namespace,
-        lane=definition.lane,
-        route=definition.route,
-        kind=definition.kind,
-        priority=row["priority"],
-        input=payload,
-        tags=decode_tags(row["tags"]),
-        policy=definition.policy,
-        idempotency_key=definition.idempotency_key,
-        traceparent=definition.traceparent,
-        lease_id=row["lease_id"],
-        lease_epoch=row["lease_epoch"],
-        lease_ttl_ms=ttl_ms,
-        lease_expires_at_ms=expires_at_ms,
-        renewal_deadline_ms=expires_at_ms - ttl_ms // 3,
-        attempt_id=row["attempt_id"],
-        attempt_index=row["attempt_index"],
-        attempt_type=AttemptType(row["attempt_type"]),
-        resumed=row["attempt_epoch"] != row["lease_epoch"],
-        attempt_timeout_at_ms=row["timeout_at_ms"],
-        deadline_at_ms=row["deadline_at_ms"],
-        retry_count=row["retry_count"],
-        max_retries=retry.max_retries if retry is not None else 0,
-        frame_sequence=row["frame_sequence"],
-        created_at_ms=row["created_at_ms"],
-        creator=definition.creator,
-    )

@@ -24,7 +24,7 @@ from flowfabric.backends.valkey import keys
 from flowfabric.backends.valkey.catalog import Route
 from flowfabric.backends.valkey.claim import KEEP_CLAIM_MIN_MS, LOOKS_MAX
 from flowfabric.backends.valkey.hints import Hints
-from flowfabric.backends.valkey.leased import REPLY_BYTES_MAX, Found, LeaseReader, order_of
+from flowfabric.backends.valkey.leased import REPLY_BYTES_MAX, Found, LeaseReader, best_first
 from flowfabric.backends.valkey.store import Store
 from flowfabric.backends.wakeups import ClaimWaiter, Topic
 from flowfabric.contract import ids
@@ -309,5 +309,4 @@ class ClaimsAnywhere:
             if due_at_ms is not None:
                 self._hints.due(partition, due_at_ms)
             found += await self._leases.read(partition, values)
-        found.sort(key=order_of)
-        return tuple(each.lease for each in found)
+        return best_first(found)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import asdict
 
-from flowfabric.backends.definitions import decode_document
+from flowfabric.backends.columns import lease_of
 from flowfabric.backends.valkey import keys
 from flowfabric.backends.valkey.keys import Partition
 from flowfabric.backends.valkey.record import Packed, decode_tags, unpack
@@ -18,7 +19,6 @@ from flowfabric.contract.errors import Corrupt, OutcomeUnknown, Unavailable
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.lease import Lease, LeaseClaim
 from flowfabric.contract.payloads import Payload
-from flowfabric.contract.states import AttemptType
 
 REPLY_BYTES_MAX: Final = limits.BODY_BATCH_MAX
 """Inputs in one reply, which the last one may exceed."""
@@ -30,11 +30,6 @@ class Found(msgspec.Struct, frozen=True):
 
     score: int
     lease: Lease
-
-    @property
-    def order(self) -> tuple[int, str]:
-        """Sorts the best first."""
-        return self.score, self.lease.execution_id[-36:]
 
 
 class LeaseReader:
@@ -50,9 +45,7 @@ class LeaseReader:
             self._partitions.all[number] for number in numbers or () if number < len(self._partitions.all)
         ]
         found = await asyncio.gather(*(self._repeat_in(command, partition) for partition in partitions))
-        leases = [each for batch in found for each in batch]
-        leases.sort(key=order_of)
-        return tuple(each.lease for each in leases)
+        return best_first(each for batch in found for each in batch)
 
     async def _repeat_in(self, command: LeaseClaim, partition: Partition) -> list[Found]:
         _, found = await self._calls.call(
@@ -90,7 +83,10 @@ class LeaseReader:
             payload = Payload(data, media.decode())
             packed = unpack(record, Packed)
             execution_id = ExecutionId(f"{partition.tag}{uuid.decode()}")
-            found.append(_found(execution_id, packed, definition, tags, payload, sequence))
+            if None in (packed.lease_id, packed.attempt_id, packed.attempt_index, packed.attempt_type):
+                raise Corrupt("a run that was leased has no lease")
+            lease = lease_of(execution_id, asdict(packed), definition, decode_tags(tags), payload, sequence)
+            found.append(Found(packed.eligible_since_ms - packed.priority * 1_000_000_000_000, lease))
         return found
 
     async def _read_input(self, partition: Partition, nonce: bytes | None) -> bytes:
@@ -105,51 +101,7 @@ class LeaseReader:
         return data
 
 
-def order_of(found: Found) -> tuple[int, str]:
-    """Return a lease's place in the order of work."""
-    return found.order
-
-
-def _found(
-    execution_id: ExecutionId,
-    packed: Packed,
-    stored_definition: bytes,
-    tags: bytes | None,
-    payload: Payload,
-    sequence: int,
-) -> Found:
-    definition = decode_document(stored_definition)
-    retry = definition.policy.retry_policy
-    expires_at_ms, ttl_ms = packed.expires_at_ms or 0, packed.ttl_ms or 0
-    if packed.lease_id is None or packed.attempt_id is None or packed.attempt_index is None:
-        raise Corrupt("a run that was leased has no lease")
-    lease = Lease(
-        execution_id=execution_id,
-        namespace=definition.namespace,
-        lane=definition.lane,
-        route=definition.route,
-        kind=definition.kind,
-        priority=packed.priority,
-        input=payload,
-        tags=decode_tags(tags),
-        policy=definition.policy,
-        idempotency_key=definition.idempotency_key,
-        traceparent=definition.traceparent,
-        lease_id=packed.lease_id,
-        lease_epoch=packed.lease_epoch,
-        lease_ttl_ms=ttl_ms,
-        lease_expires_at_ms=expires_at_ms,
-        renewal_deadline_ms=expires_at_ms - ttl_ms // 3,
-        attempt_id=packed.attempt_id,
-        attempt_index=packed.attempt_index,
-        attempt_type=packed.attempt_type or AttemptType.INITIAL,
-        resumed=packed.attempt_epoch != packed.lease_epoch,
-        attempt_timeout_at_ms=packed.timeout_at_ms,
-        deadline_at_ms=packed.deadline_at_ms,
-        retry_count=packed.retry_count,
-        max_retries=retry.max_retries if retry is not None else 0,
-        frame_sequence=sequence,
-        created_at_ms=packed.created_at_ms,
-        creator=definition.creator,
-    )
-    return Found(packed.eligible_since_ms - packed.priority * 1_000_000_000_000, lease)
+def best_first(found: Iterable[Found]) -> tuple[Lease, ...]:
+    """Return the leases in the order of work."""
+    ordered = sorted(found, key=lambda each: (each.score, each.lease.execution_id[-36:]))
+    return tuple(each.lease for each in ordered)
