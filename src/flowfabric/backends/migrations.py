@@ -15,6 +15,7 @@ import msgspec
 
 from flowfabric.backends import assets
 from flowfabric.contract.errors import Corrupt, Misuse
+from flowfabric.contract.ids import PartitionCounts
 
 _NAME: Final = re.compile(r"([0-9]{4})_([a-z][a-z0-9_]*)\.sql")
 
@@ -115,3 +116,13 @@ def pending(known: Sequence[Migration], applied: Mapping[int, str]) -> tuple[Mig
                 f"migration {step.number} ({step.name}) of this store differs from the one known here"
             )
     return tuple(known[len(applied) :])
+
+
+def check_partitions(stored: PartitionCounts, wanted: PartitionCounts | None) -> None:
+    """Refuse other partition counts than the store's: no migration changes them. Raises: Misuse."""
+    if wanted is not None and wanted != stored:
+        raise Misuse(
+            f"the store has {stored.flow}/{stored.budget}/{stored.quota} flow/budget/quota partitions, asked for were "
+            f"{wanted.flow}/{wanted.budget}/{wanted.quota}: counts are fixed when a store is made; leave them out, or "
+            "open another store"
+        )

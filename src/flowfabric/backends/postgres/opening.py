@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from flowfabric.backends.clock import ManualClock
-from flowfabric.backends.migrations import Kept, MigrationReport
+from flowfabric.backends.migrations import Kept, MigrationReport, check_partitions
 from flowfabric.backends.postgres import connecting, migrate, server_check, url_options
 from flowfabric.backends.postgres.connecting import Where
 from flowfabric.backends.postgres.driver import ERRORS, Connection
@@ -239,7 +239,7 @@ async def look(connection: Connection, target: Target) -> Server:
     """
     row = await connection.fetchrow(server_check.QUESTION)
     assert row is not None, "a SELECT without FROM has one row"
-    server = server_check.server_of(dict(row))
+    server = Server(**dict(row))
     server_check.check_server(target.where.address, server)
     server_check.check_durability(target.where.address, server, target.durability)
     if server.is_unbounded:
@@ -284,7 +284,7 @@ async def prepare(
             stored = await migrate.inspect(connection, target.schema)
         layout = stored.layout
         assert layout is not None, "a store that is up to date says what it is"
-        server_check.check_partitions(layout.partitions, partitions)
+        check_partitions(layout.partitions, partitions)
         return Found(server=server, layout=layout), connection
     except BaseException as error:
         connection.terminate()
@@ -314,7 +314,7 @@ async def migrate_store(
                 per_second=MIGRATED_PER_SECOND,
             )
         if stored.layout is not None:
-            server_check.check_partitions(stored.layout.partitions, partitions)
+            check_partitions(stored.layout.partitions, partitions)
         await migrate.check_roles(connection, grant)
         began = time.monotonic()
         if not plan_only:

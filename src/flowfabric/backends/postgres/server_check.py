@@ -8,13 +8,11 @@ another encoding, and standbys.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from flowfabric.contract.errors import Misuse
-from flowfabric.contract.ids import PartitionCounts
 from flowfabric.contract.states import Durability
 
 VERSION_MIN: Final = 150_000
@@ -74,11 +72,6 @@ class Server(msgspec.Struct, frozen=True, kw_only=True):
                 return Durability.FSYNC
 
 
-def server_of(row: Mapping[str, Any]) -> Server:
-    """Read the answer to QUESTION."""
-    return Server(**{name: row[name] for name in Server.__struct_fields__})
-
-
 def check_server(address: str, server: Server) -> None:
     """Refuse a server that cannot keep executions.
 
@@ -120,16 +113,3 @@ def check_durability(address: str, server: Server, asked: Durability | None) -> 
         f"durability={asked.value}: {address} promises {server.durability.value} "
         f"(synchronous_commit={server.synchronous_commit}); {advice}"
     )
-
-
-def check_partitions(stored: PartitionCounts, asked: PartitionCounts | None) -> None:
-    """Refuse a configuration that differs from what the store is.
-
-    Raises: Misuse.
-    """
-    if asked is not None and asked != stored:
-        raise Misuse(
-            f"the store has {stored.flow}/{stored.budget}/{stored.quota} flow/budget/quota partitions, asked for were "
-            f"{asked.flow}/{asked.budget}/{asked.quota}: counts are fixed when a store is made; leave them out, or "
-            "open another store"
-        )

@@ -2,21 +2,38 @@
 
 The lease holder is the only writer of its attempt's stream. Appends that come at the same time share a statement, each
 with its own outcome. Summary patches are merged here and stored by the append under the condition that the stream is
-where the merge began; what comes in between is merged again.
+where the merge began; otherwise they are merged again.
+
+A page is read by one statement, so from one snapshot. Frames become visible in the order of their ids: an append gives
+out ids while it holds the execution's row, so later ids are larger, also when transactions overlap. A reader that goes
+on after its last id therefore misses nothing. The stream's end and its removals are seen at the same instant as its
+frames, so nothing follows a last page.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from itertools import groupby
 from typing import Any, Final
 
-from flowfabric.backends.frame_pages import Range
+import msgspec
+
+from flowfabric.backends.columns import Named, attempt_of
+from flowfabric.backends.frame_pages import FAR, PAGE_BYTES_MAX, Pages, Position, Range, frame_of
 from flowfabric.backends.postgres.batching import Batch
-from flowfabric.backends.postgres.frames import arguments_of, page_of_attempt, page_of_run, stream_of
+from flowfabric.backends.postgres.driver import Record
 from flowfabric.backends.postgres.record import place_of
 from flowfabric.backends.postgres.store import Store
 from flowfabric.backends.summaries import Merge, append_merged, summary_versions
+from flowfabric.backends.vectors import VECTORS
+from flowfabric.contract import limits
+from flowfabric.contract.attempt import AttemptRecord
 from flowfabric.contract.ids import ExecutionId
-from flowfabric.contract.stream import FramePage, FramesAppended, StreamAppend, StreamRecord
+from flowfabric.contract.states import LifecyclePhase, StreamClosedReason
+from flowfabric.contract.stream import Frame, FramePage, FramesAppended, StreamAppend, StreamRecord
+
+_INDEX_MAX: Final = limits.COUNT_MAX + 1
+_FRAME_COLUMNS: Final = 11
 
 APPEND: Final = Batch(
     function="stream_append",
@@ -51,7 +68,7 @@ APPEND: Final = Batch(
 
 
 class PostgresStreams:
-    """Appends to streams, and what reads load of them."""
+    """Appends to streams, and loads them for reads."""
 
     def __init__(self, store: Store) -> None:
         self._calls = store.calls
@@ -65,8 +82,9 @@ class PostgresStreams:
 
     async def load_page(self, execution_id: ExecutionId, attempt_index: int | None, span: Range) -> FramePage:
         """Load a page of an attempt's frames, or of those of the whole run."""
-        (found,) = await self._calls.rows_of(execution_id, self._sql["look"], *arguments_of(span))
-        return page_of_run(found, span) if attempt_index is None else page_of_attempt(found, span)
+        bounds = *_clamp(span.after), *_clamp(span.until), span.limit, span.lossless, PAGE_BYTES_MAX
+        (found,) = await self._calls.rows_of(execution_id, self._sql["look"], *bounds)
+        return _page_of_run(found, span) if attempt_index is None else _page_of_attempt(found, span)
 
     async def load_stream(self, execution_id: ExecutionId, attempt_index: int) -> StreamRecord | None:
         """Load how far a stream goes, with its summary; None when nothing was ever appended."""
@@ -110,3 +128,62 @@ class PostgresStreams:
             duplicates=found["duplicates"],
             summary_version=found["version"] or None,
         )
+
+
+def _page_of_attempt(found: Record, span: Range) -> FramePage:
+    """Make a page of an attempt's stream."""
+    pages = Pages(span)
+    attempt, stream = next(_attempts(found), (None, None))
+    if attempt is not None and stream is not None:
+        pages.take(attempt.attempt_index, stream, _frames(found))
+    return pages.of_attempt(_ended_at_ms(found), attempt)
+
+
+def _page_of_run(found: Record, span: Range) -> FramePage:
+    """Make a page over all attempts of an execution, oldest attempt first."""
+    pages = Pages(span)
+    frames = {index: list(some) for index, some in groupby(_frames(found), lambda frame: frame.attempt_index)}
+    for attempt, stream in _attempts(found):
+        if pages.is_full:
+            break
+        pages.mark(attempt)
+        if stream is not None and not pages.is_full:
+            index = attempt.attempt_index
+            pages.take(index, stream, frames.get(index, ())[: pages.wanted(index).limit])
+    return pages.of_run(_ended_at_ms(found), _reason(found["stream_closed_reason"]))
+
+
+def stream_of(found: Named) -> StreamRecord | None:
+    """Build the record of a stream; None: nothing was ever appended."""
+    if found["version"] is None:
+        return None
+    fields = {name: found[name] for name in StreamRecord.__struct_fields__ if name != "document"}
+    return StreamRecord(**fields, document=msgspec.Raw(found["document"] or b"{}"))
+
+
+def _clamp(position: Position) -> Position:
+    """Keep a position within the range of its columns."""
+    attempt, ms, seq = position
+    return min(attempt, _INDEX_MAX), min(ms, FAR), min(seq, FAR)
+
+
+def _ended_at_ms(found: Named) -> int | None:
+    vector: int = found["vector"]
+    ended = VECTORS[vector].lifecycle_phase is LifecyclePhase.TERMINAL
+    return found["completed_at_ms"] if ended else None
+
+
+def _reason(word: str | None) -> StreamClosedReason | None:
+    return StreamClosedReason(word) if word is not None else None
+
+
+def _attempts(found: Named) -> Iterator[tuple[AttemptRecord, StreamRecord | None]]:
+    """Yield each attempt with the place up to which its frames are gone; None: nothing was ever appended."""
+    for row in msgspec.json.decode(found["attempts"] or "[]"):
+        ms, seq = row["trimmed_ms"], row["trimmed_seq"]
+        yield attempt_of(row, None), StreamRecord(trimmed_ms=ms, trimmed_seq=seq) if ms is not None else None
+
+
+def _frames(found: Record) -> list[Frame]:
+    columns = found[-_FRAME_COLUMNS:]
+    return [frame_of(*each) for each in zip(*columns, strict=True)] if columns[0] else []

@@ -455,11 +455,7 @@ def prepare(
     if row is None:
         raise Corrupt("the store has no header row: restore a backup")
     stored = PartitionCounts(flow=row[0], budget=row[1], quota=row[2])
-    if partitions is not None and partitions != stored:
-        raise Misuse(
-            f"the store has {stored.flow}/{stored.budget}/{stored.quota} flow/budget/quota partitions, fixed when it "
-            f"was made; the configuration says {partitions.flow}/{partitions.budget}/{partitions.quota}"
-        )
+    migrations.check_partitions(stored, partitions)
     connection.execute(_SQL["busy_timeout_none"])
     return Header(stored, row[3])
 

@@ -18,8 +18,8 @@ from flowfabric.backends import reply
 from flowfabric.backends.clock import ManualClock
 from flowfabric.backends.valkey.keys import GLOBAL, GLOBAL_SLOT, Partition
 from flowfabric.backends.valkey.library import Library, arguments_of
-from flowfabric.backends.valkey.wire.client import Client, Command
-from flowfabric.backends.valkey.wire.replies import Answer, ServerError
+from flowfabric.backends.valkey.wire import Client, Command
+from flowfabric.backends.valkey.wire.protocol import Answer, ServerError
 from flowfabric.backends.valkey.wire.retrying import NOT_EXECUTED
 from flowfabric.contract.errors import Corrupt, ExecutionNotFound, OutcomeUnknown, Unavailable
 from flowfabric.contract.ids import ExecutionId, execution_uuid

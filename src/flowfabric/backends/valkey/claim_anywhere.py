@@ -44,7 +44,6 @@ class _Named(NamedTuple):
     """What the routes that claims look at are called."""
 
     routes: Sequence[Route]
-    rids: Sequence[str]
     lanes: Sequence[str]
     hints: Sequence[str]
     name: str | None
@@ -99,7 +98,7 @@ class ClaimsAnywhere:
         self._places: Final[dict[str, _Place]] = {}
         self._place_of: Final[dict[ClaimWaiter, _Place]] = {}
         self._unsubscribe: Callable[[], None] | None = None
-        self._named: _Named = _Named((), (), (), (), None)
+        self._named: _Named = _Named((), (), (), None)
 
     async def start(self) -> None:
         """Listen for what claims got that wait."""
@@ -293,7 +292,7 @@ class ClaimsAnywhere:
             if len(routes) >= MANY:
                 # A route's id stands for its lane, too.
                 name = hashlib.sha256(" ".join(rids).encode()).hexdigest()
-            self._named = _Named(routes, rids, lanes, tuple(map(keys.hints, rids)), name)
+            self._named = _Named(routes, lanes, tuple(map(keys.hints, rids)), name)
         return self._named
 
     async def _repeated(self, command: LeaseClaim, found: Sequence[Any]) -> tuple[Lease, ...]:

@@ -12,7 +12,7 @@ import hashlib
 import secrets
 from typing import Final
 
-from flowfabric.backends.valkey.wire.slots import slot_of
+from flowfabric.backends.valkey.wire.protocol import slot_of
 from flowfabric.contract.ids import ExecutionId
 
 GLOBAL: Final = "{w}:"
@@ -27,6 +27,7 @@ def _hashed(*parts: str) -> str:
     return hashlib.sha256(bytes(data)).hexdigest()
 
 
+@functools.lru_cache(maxsize=16_384)
 def route_id(namespace: str, lane: str, route: str) -> str:
     """Return the name of the index that holds the eligible executions of one namespace, lane and route."""
     return _hashed(namespace, lane, route)[:20]

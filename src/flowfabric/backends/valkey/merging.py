@@ -10,8 +10,8 @@ from typing import Any, Final, Self
 
 from flowfabric.backends.valkey.calling import Calls
 from flowfabric.backends.valkey.keys import Partition
-from flowfabric.backends.valkey.pieces import Pieces
 from flowfabric.backends.valkey.scatter import scatter
+from flowfabric.backends.valkey.wire import Command
 from flowfabric.contract.execution import ExecutionList
 
 FIRST_PIECE: Final = 4
@@ -22,6 +22,65 @@ GROWTH: Final = 4
 
 Place = tuple[int, str, int]
 """(created_at_ms, uuid, partition), the order of the list."""
+
+
+class Pieces:
+    """One sorted set, read in pieces from one score to another while it changes; `is_reversed`: from its end.
+
+    The last entry read says where the next piece begins, but only a count of entries can be skipped. So a piece must
+    begin with a known entry: otherwise unknown ones could have moved up into the skipped part.
+    """
+
+    __slots__ = (
+        "_back",
+        "_count",
+        "_first",
+        "_is_reversed",
+        "_known",
+        "_last",
+        "_latest",
+        "_skipped",
+        "done",
+    )
+
+    def __init__(self, first: int | str, last: int | str, *, is_reversed: bool = False) -> None:
+        self.done = False
+        """Nothing is left to read."""
+        self._first: int | str = first
+        self._last = last
+        self._is_reversed = is_reversed
+        self._latest: tuple[int, str] | None = None
+        self._known = 0
+        """How many entries with the score `_first` have been read."""
+        self._back = 1
+        self._skipped = self._count = 0
+
+    def command(self, key: str, count: int) -> Command:
+        """Return how to read the next piece, of this many entries."""
+        self._skipped, self._count = max(self._known - self._back, 0), count
+        order = ("BYSCORE", "REV") if self._is_reversed else ("BYSCORE",)
+        return ("ZRANGE", key, self._first, self._last, *order, "LIMIT", self._skipped, count, "WITHSCORES")
+
+    def feed(self, entries: Sequence[Any]) -> list[tuple[int, str]]:
+        """Take the reply to the command; return score and member of the new entries."""
+        found = [(int(score), member.decode()) for member, score in entries]
+        if self._skipped > 0 and (not found or self._is_new(found[0])):
+            self._back *= 2
+            return []
+        self._back, self._known = 1, self._skipped
+        for score, _ in found:
+            if score != self._first:
+                self._first, self._known = score, 0
+            self._known += 1
+        self.done = len(found) < self._count
+        new = [entry for entry in found if self._is_new(entry)]
+        if new:
+            self._latest = new[-1]
+        return new
+
+    def _is_new(self, entry: tuple[int, str]) -> bool:
+        latest = self._latest
+        return latest is None or (entry < latest if self._is_reversed else entry > latest)
 
 
 class Source:
@@ -62,7 +121,7 @@ class Source:
         return source
 
     def take(self, places: Iterable[Place]) -> None:
-        """Take what comes next, but for what does not come after the place."""
+        """Take the next entries that come after the place."""
         after, is_newest = self._after, self._is_newest
         self.found.extend(
             place for place in places if after is None or (place < after if is_newest else place > after)
@@ -125,9 +184,5 @@ class Merged:
                 ],
             )
             for (source, partition), entries in zip(hungry, replies, strict=True):
-                _feed(source, partition, entries)
-
-
-def _feed(source: Source, partition: Partition, entries: Sequence[Any]) -> None:
-    source.take((at_ms, uuid, partition.number) for at_ms, uuid in source.pieces.feed(entries))
-    source.piece = min(source.piece * GROWTH, PIECE_MAX)
+                source.take((at_ms, uuid, partition.number) for at_ms, uuid in source.pieces.feed(entries))
+                source.piece = min(source.piece * GROWTH, PIECE_MAX)

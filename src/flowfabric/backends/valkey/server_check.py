@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from flowfabric.backends.migrations import check_partitions
 from flowfabric.contract.errors import Corrupt, Misuse
 from flowfabric.contract.ids import PartitionCounts, mint_uuid
 
@@ -173,11 +174,5 @@ def check_layout(stored: bytes, partitions: PartitionCounts | None) -> Layout:
             f"the store has layout {found.layout}, made by a newer FlowFabric; this version knows up to {LAYOUT}: "
             "upgrade FlowFabric"
         )
-    if partitions is not None and partitions != found.partitions:
-        have, want = found.partitions, partitions
-        raise Misuse(
-            f"the store has {have.flow}/{have.budget}/{have.quota} flow/budget/quota partitions, asked for were "
-            f"{want.flow}/{want.budget}/{want.quota}: counts are fixed when a store is made; leave them out, or open "
-            "another store"
-        )
+    check_partitions(found.partitions, partitions)
     return found

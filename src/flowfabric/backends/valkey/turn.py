@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final, Generic, TypeVar
 
+from flowfabric.backends.background import Background
 from flowfabric.contract.errors import Unavailable, own_copy
 
 Entry = TypeVar("Entry")
@@ -20,19 +21,13 @@ class Turns(Generic[Entry]):
     def __init__(self, deal: Callable[[list[Entry]], Coroutine[Any, Any, None]]) -> None:
         self._deal: Final = deal
         self._turn: list[Entry] = []
-        self._dealing: Final[set[asyncio.Task[None]]] = set()
+        self.spawn: Final = Background().spawn
 
     def add(self, entry: Entry) -> None:
         """Have an entry dealt with, together with what else comes in this turn."""
         if not self._turn:
             asyncio.get_running_loop().call_soon(self._start)
         self._turn.append(entry)
-
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Go on with some of them in a task of its own."""
-        task = asyncio.create_task(work)
-        self._dealing.add(task)
-        task.add_done_callback(self._dealing.discard)
 
     def _start(self) -> None:
         turn, self._turn = self._turn, []

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from flowfabric.backends.valkey.wire import slot_of
-from flowfabric.backends.valkey.wire.commands import Command, encode
+from flowfabric.backends.valkey.wire.protocol import Command, encode
 from flowfabric.contract.errors import Misuse
 from tests.backends.valkey.wire.servers import Cluster
 

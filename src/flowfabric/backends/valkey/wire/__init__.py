@@ -10,9 +10,7 @@ from __future__ import annotations
 from flowfabric.backends.valkey.wire.address import Address, parse_url
 from flowfabric.backends.valkey.wire.blocking import BlockingConnection
 from flowfabric.backends.valkey.wire.client import Client, connect
-from flowfabric.backends.valkey.wire.commands import Argument, Command
-from flowfabric.backends.valkey.wire.replies import Answer, Reply, ServerError
-from flowfabric.backends.valkey.wire.slots import slot_of
+from flowfabric.backends.valkey.wire.protocol import Answer, Argument, Command, Reply, ServerError, slot_of
 from flowfabric.backends.valkey.wire.subscriber import Subscriber
 
 __all__ = [

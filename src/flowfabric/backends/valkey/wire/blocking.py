@@ -12,10 +12,9 @@ from collections.abc import Callable
 from typing import Final
 
 from flowfabric.backends.valkey.wire.address import Endpoint
-from flowfabric.backends.valkey.wire.commands import ASKING, Command, encode
 from flowfabric.backends.valkey.wire.connection import Connection, ConnectionLost, Group
 from flowfabric.backends.valkey.wire.dialing import Dialer, Greeting
-from flowfabric.backends.valkey.wire.replies import Answer, ServerError
+from flowfabric.backends.valkey.wire.protocol import ASKING, Answer, Command, ServerError, encode
 from flowfabric.backends.valkey.wire.retrying import NOT_EXECUTED, WAIT_FOR_NEWS_S
 from flowfabric.backends.valkey.wire.topology import Topology
 from flowfabric.backends.valkey.wire.view import read_redirect

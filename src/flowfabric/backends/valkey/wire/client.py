@@ -13,10 +13,9 @@ from typing import Final
 from flowfabric.backends.background import CLOSED
 from flowfabric.backends.valkey.wire.address import Address, Endpoint
 from flowfabric.backends.valkey.wire.blocking import BlockingConnection
-from flowfabric.backends.valkey.wire.commands import Argument, Command, encode
 from flowfabric.backends.valkey.wire.connection import Connection, ConnectionLost, Group
 from flowfabric.backends.valkey.wire.dialing import Dialer, Greeting
-from flowfabric.backends.valkey.wire.replies import Answer, Reply, ServerError
+from flowfabric.backends.valkey.wire.protocol import Answer, Command, ServerError, encode
 from flowfabric.backends.valkey.wire.retrying import NOT_EXECUTED, Call, Outcome
 from flowfabric.backends.valkey.wire.subscriber import Subscriber
 from flowfabric.backends.valkey.wire.topology import Owners, Topology
@@ -24,8 +23,6 @@ from flowfabric.backends.valkey.wire.view import View
 from flowfabric.backends.valkey.wire.waiting import Backoff
 from flowfabric.contract.errors import FlowFabricError, Misuse, Unavailable
 from flowfabric.deadlines import within
-
-__all__ = ["Argument", "Client", "Command", "Reply", "ServerError", "connect"]
 
 TIMEOUT_S: Final = 10.0
 """How long connecting, and each call, may take unless told otherwise."""

@@ -20,7 +20,7 @@ from typing import Any, Final, cast
 
 import hiredis
 
-from flowfabric.backends.valkey.wire.replies import NOTHING, Answer, Reply, ServerError, new_reader
+from flowfabric.backends.valkey.wire.protocol import NOTHING, Answer, Reply, ServerError, new_reader
 from flowfabric.contract.errors import OutcomeUnknown, Unavailable
 
 IN_FLIGHT_MAX: Final = 1_024

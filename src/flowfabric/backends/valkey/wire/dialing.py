@@ -19,9 +19,8 @@ import msgspec
 
 from flowfabric.backends.urls import PASSWORD_FILE
 from flowfabric.backends.valkey.wire.address import Address, Endpoint, Tls
-from flowfabric.backends.valkey.wire.commands import Command, encode
 from flowfabric.backends.valkey.wire.connection import Connection, ConnectionLost, Group
-from flowfabric.backends.valkey.wire.replies import Answer, ServerError, text
+from flowfabric.backends.valkey.wire.protocol import Answer, Command, ServerError, encode, text
 from flowfabric.contract.errors import Misuse, Unavailable
 from flowfabric.contract.secret_files import read_secret, stamp_of
 from flowfabric.deadlines import within
@@ -40,7 +39,6 @@ _HOPELESS: Final = ("WRONGPASS", "NOAUTH", "NOPERM", "NOPROTO", "DENIED")
 class Greeting(msgspec.Struct, frozen=True):
     """What a server said about itself. `run_id` changes with each start; empty when we may not read it."""
 
-    version: str
     mode: str
     role: str
     run_id: str
@@ -139,7 +137,6 @@ class Dialer:
                 f"{connection.peer} has no database {self._address.database} for us: {replies[1].message}"
             )
         return Greeting(
-            version=text(hello.get(b"version")),
             mode=text(hello.get(b"mode")),
             role=text(hello.get(b"role")),
             run_id=_field(info, b"run_id"),

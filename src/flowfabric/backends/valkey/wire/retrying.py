@@ -12,10 +12,9 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from flowfabric.backends.valkey.wire.address import Endpoint
-from flowfabric.backends.valkey.wire.commands import Command, encode_asking
 from flowfabric.backends.valkey.wire.connection import ConnectionLost, Group
 from flowfabric.backends.valkey.wire.node import Node
-from flowfabric.backends.valkey.wire.replies import Answer, ServerError
+from flowfabric.backends.valkey.wire.protocol import Answer, Command, ServerError, encode_asking
 from flowfabric.backends.valkey.wire.topology import Topology
 from flowfabric.backends.valkey.wire.view import read_redirect
 from flowfabric.backends.valkey.wire.waiting import Backoff

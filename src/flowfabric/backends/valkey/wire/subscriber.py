@@ -14,10 +14,9 @@ from typing import Final
 
 from flowfabric.backends.background import CLOSED
 from flowfabric.backends.valkey.wire.address import Endpoint
-from flowfabric.backends.valkey.wire.commands import encode
 from flowfabric.backends.valkey.wire.connection import Connection, ConnectionLost, Group
 from flowfabric.backends.valkey.wire.dialing import Dialer, Greeting
-from flowfabric.backends.valkey.wire.replies import Answer, Reply, ServerError
+from flowfabric.backends.valkey.wire.protocol import Answer, Reply, ServerError, encode
 from flowfabric.backends.valkey.wire.retrying import NOT_EXECUTED
 from flowfabric.backends.valkey.wire.topology import Topology
 from flowfabric.backends.valkey.wire.view import read_redirect

@@ -14,11 +14,10 @@ from collections.abc import Callable
 from typing import Final
 
 from flowfabric.backends.valkey.wire.address import Endpoint
-from flowfabric.backends.valkey.wire.commands import encode
 from flowfabric.backends.valkey.wire.connection import Connection, ConnectionLost, Group
 from flowfabric.backends.valkey.wire.dialing import Dialer, Greeting
 from flowfabric.backends.valkey.wire.node import Node
-from flowfabric.backends.valkey.wire.slots import SLOTS
+from flowfabric.backends.valkey.wire.protocol import SLOTS, encode
 from flowfabric.backends.valkey.wire.view import View, read_view
 from flowfabric.backends.valkey.wire.waiting import Signal
 from flowfabric.contract.errors import FlowFabricError

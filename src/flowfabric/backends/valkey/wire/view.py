@@ -9,8 +9,7 @@ from __future__ import annotations
 import msgspec
 
 from flowfabric.backends.valkey.wire.address import Endpoint
-from flowfabric.backends.valkey.wire.replies import Answer, Reply, ServerError, text
-from flowfabric.backends.valkey.wire.slots import SLOTS
+from flowfabric.backends.valkey.wire.protocol import SLOTS, Answer, Reply, ServerError, text
 
 
 class View(msgspec.Struct, frozen=True):
