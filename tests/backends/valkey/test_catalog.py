@@ -153,7 +153,7 @@ async def test_other_processes_hear_of_changes(place: str, opens: Opens) -> None
 async def test_missed_messages_are_caught_up_with(single: Server, opens: Opens) -> None:
     """A process that heard nothing for a while notices by the number of changes, and reads what it missed."""
     deaf, other = await opens(single.url), await opens(single.url)
-    deaf.client.subscriber().remove(keys.CATALOG_CHANNEL.encode(), deaf._catalog_changed)  # pyright: ignore[reportPrivateUsage]
+    deaf.client.subscriber().remove(keys.CATALOG_CHANNEL.encode(), deaf._on_catalog_message)  # pyright: ignore[reportPrivateUsage]
     await other.catalog.register(definition("a"))
     assert not deaf.catalog.fitting(claim("a"))
     assert await deaf.catalog.catch_up()

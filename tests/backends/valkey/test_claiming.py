@@ -182,7 +182,7 @@ async def test_a_route_not_heard_of_is_found(pair: list[ValkeyBackend]) -> None:
     one, other = pair
     assert await claim(other) == ()
     deaf = store_of(other)
-    deaf.client.subscriber().remove(keys.CATALOG_CHANNEL.encode(), deaf._catalog_changed)
+    deaf.client.subscriber().remove(keys.CATALOG_CHANNEL.encode(), deaf._on_catalog_message)
     for kind in ("k", "l"):
         execution_id = await create(one, kind=Kind(kind))
         assert [lease.execution_id for lease in await claim(other)] == [execution_id]
@@ -194,14 +194,14 @@ async def test_a_route_heard_of_while_looking_is_found(pair: list[ValkeyBackend]
     deaf, messages = store_of(other), list[bytes]()
     channel, subscriber = keys.CATALOG_CHANNEL.encode(), deaf.client.subscriber()
     await subscriber.add(channel, keys.GLOBAL_SLOT, messages.append)
-    subscriber.remove(channel, deaf._catalog_changed)
+    subscriber.remove(channel, deaf._on_catalog_message)
     for turns in range(0, 60, 2):
         execution_id = await create(one, kind=Kind(f"new-{turns}"))
         await until(lambda: len(messages) > 0)
         task = asyncio.create_task(claim(other))
         for _ in range(turns):
             await asyncio.sleep(0)
-        deaf._catalog_changed(messages.pop())
+        deaf._on_catalog_message(messages.pop())
         assert [lease.execution_id for lease in await task] == [execution_id]
 
 

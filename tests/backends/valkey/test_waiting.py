@@ -416,14 +416,14 @@ async def test_a_late_message_is_no_fresh_lease(
     # Its event loop is busy with something else when the message comes.
     channel, subscriber = claims._channel.encode(), store_of(other).client.subscriber()
     await subscriber.add(channel, keys.GLOBAL_SLOT, messages.append)
-    subscriber.remove(channel, claims._heard)
+    subscriber.remove(channel, claims._on_leases)
     task = waiting(other, lease_ttl_ms=5_000)
     await asleep(other, count=1)
     execution_id = await create(one)
     await until(lambda: len(messages) == 1)
     clock.advance(5_000 if is_lost else 4_000)
     await run_due(one)
-    claims._heard(messages.pop())
+    claims._on_leases(messages.pop())
     (lease,) = await served(task)
     assert (lease.execution_id, lease.lease_epoch) == (execution_id, 2 if is_lost else 1)
     assert lease.lease_expires_at_ms == clock.now_ms() + 5_000

@@ -20,7 +20,7 @@ from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.projections import info
 
 FEED: Final = ExecutionId("{fp:0}:00000000-0000-0000-0000-000000000000")
-"""What readers of the feed wait for, as others wait for an execution."""
+"""A stand-in run: readers of the feed wait for its changes."""
 LOOKED_AT_MAX: Final = 1_000
 RENEWED_EVERY_S: Final = 60.0
 BEGINS_WITHIN_S: Final = 2.0

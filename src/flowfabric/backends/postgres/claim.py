@@ -28,14 +28,13 @@ from flowfabric.contract.lease import Lease, LeaseClaim
 from flowfabric.contract.payloads import Payload
 
 IN_USE: Final = "claim_in_use"
-"""What the function answers a claim whose id is being used elsewhere; a claim that found only what others hold is
-`contended`."""
+"""The claim's id is in use elsewhere. A claim that found only locked runs is `contended`."""
 ENDED_MANY: Final = "ended_many"
-"""What it answers a claim that found nothing yet but executions that had to end: they did, and there are more."""
+"""The claim found only runs that had to end. They have ended, and there are more."""
 LOOK_AGAIN_MIN_S: Final = 0.001
 LOOK_AGAIN_MAX_S: Final = 0.03
 PATIENCE_S: Final = 0.1
-"""How long a claim that does not wait looks again at what others hold."""
+"""How long a claim that does not wait looks again for locked runs."""
 INPUTS_AT_ONCE: Final = limits.BODY_BATCH_MAX // limits.PAYLOAD_BYTES_MAX
 """Inputs that are read in one statement."""
 
@@ -138,7 +137,7 @@ class Claims:
         return tuple(leases)
 
     async def _inputs(self, seqs: Sequence[int]) -> Mapping[int, bytes]:
-        """Read the inputs of leases; of what ended and was trimmed meanwhile there is none any more."""
+        """Read the inputs of leases; a run that retention has removed meanwhile has none."""
         found: dict[int, bytes] = {}
         for start in range(0, len(seqs), INPUTS_AT_ONCE):
             try:

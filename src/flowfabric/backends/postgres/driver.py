@@ -14,7 +14,7 @@ import asyncpg  # pyright: ignore[reportMissingTypeStubs] -- it comes without
 from flowfabric.deadlines import within
 
 ERRORS: Final = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
-"""What the driver raises once there is a connection; a deadline that passed (TimeoutError) is an OSError."""
+"""The driver's errors on an open connection; a deadline that passed (TimeoutError) is an OSError."""
 PINNED_BELOW: Final = 10_000
 """Types with a number below this one have it, and are the same, on every Postgres."""
 
@@ -137,7 +137,7 @@ class _Connection(asyncpg.Connection):
     """
 
     known: Final[dict[frozenset[int], tuple[object, object]]] = {}
-    """What the driver found, by the numbers of the types it asked for together."""
+    """Descriptions of types, by the set of type numbers that the driver looked up together."""
 
     async def _introspect_types(
         self, typeoids: Iterable[int], timeout: float | None

@@ -221,7 +221,7 @@ class Inside:
         except StopIteration as stopped:
             return stopped.value
         except Exception as error:
-            explained = self._explained(error)
+            explained = self._explain(error)
             if explained is None:
                 raise
             raise explained from error
@@ -238,7 +238,7 @@ class Inside:
         except StopIteration as stopped:
             return stopped.value
         except Exception as error:
-            explained = self._explained(error)
+            explained = self._explain(error)
             if explained is None:
                 raise
             raise explained from error
@@ -247,8 +247,8 @@ class Inside:
         places = (mark.format(at) for at in range(1, template.count("{}") + 1))
         return template.format(*places, schema=self._schema)
 
-    def _explained(self, error: Exception) -> Misuse | None:
-        """Return what is raised for an error of the driver's instead, if there is more to say."""
+    def _explain(self, error: Exception) -> Misuse | None:
+        """Return a clearer error for a missing store or missing rights; None for other errors."""
         driver = getattr(error, "orig", error)
         # psycopg 2, below SQLAlchemy, has another name for it.
         state = getattr(driver, "sqlstate", None) or getattr(driver, "pgcode", None)
@@ -276,7 +276,7 @@ def inside(connection: Any, schema: str = SCHEMA_DEFAULT) -> Inside:
     if _SCHEMA.fullmatch(schema) is None:
         raise Misuse(f"{schema!r} is not the name of a schema that FlowFabric makes")
     for module, find in (("asyncpg", _asyncpg), ("psycopg", _psycopg), ("sqlalchemy", _sqlalchemy)):
-        # Whoever has such a connection has imported its driver.
+        # A program with such a connection has imported its driver.
         if module in sys.modules and (way := find(connection)) is not None:
             return Inside(way, schema)
     raise Misuse(
@@ -327,12 +327,12 @@ def _sqlalchemy(connection: Any) -> Blocking | Awaited | None:
     raw = connection() if is_scoped else connection
 
     def execute(statement: str, parameters: Sequence[Any]) -> Rows:
-        return raw.execute(library.text(statement), _named(parameters)).all()
+        return raw.execute(library.text(statement), _name_parameters(parameters)).all()
 
     async def execute_async(statement: str, parameters: Sequence[Any]) -> Rows:
         connection = await raw.connection() if isinstance(raw, aio.AsyncSession) else raw
         _check(connection.sync_connection)
-        return (await connection.execute(library.text(statement), _named(parameters))).all()
+        return (await connection.execute(library.text(statement), _name_parameters(parameters))).all()
 
     if isinstance(raw, library.Connection):
         _check(raw)
@@ -345,7 +345,7 @@ def _sqlalchemy(connection: Any) -> Blocking | Awaited | None:
     return None
 
 
-def _named(parameters: Sequence[Any]) -> dict[str, Any]:
+def _name_parameters(parameters: Sequence[Any]) -> dict[str, Any]:
     return {f"p{at}": value for at, value in enumerate(parameters, 1)}
 
 

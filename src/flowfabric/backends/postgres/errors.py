@@ -1,8 +1,8 @@
-"""What an error of the server or the driver means for the call that met it.
+"""The meaning of server and driver errors for a call.
 
-Three questions are answered here and nowhere else: was anything done, may the same statement be sent again, and what is
-the caller told. What must stay true: "nothing was executed" is only said when the server said so or was never asked;
-a connection that went away after a statement was sent leaves the outcome unknown.
+Three questions are answered here and nowhere else: was anything done, may the same statement be sent again, and which
+error the caller gets. What must stay true: "nothing was executed" is only said when the server said so or was never
+asked; a connection that went away after a statement was sent leaves the outcome unknown.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from flowfabric.contract.errors import (
 
 
 class Verdict(Enum):
-    """What became of a statement that ended in an error."""
+    """The outcome of a statement that failed."""
 
     AGAIN = auto()
     """It was rolled back, or never executed: the same statement may be sent again at once."""
@@ -44,8 +44,8 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True):
 
     verdict: Verdict
     reason: str
-    told: FlowFabricError | None = None
-    """What the caller is told when it is REFUSED."""
+    error: FlowFabricError | None = None
+    """The caller's error when the verdict is REFUSED."""
     is_full: bool = False
     """Whether there was no room for a change."""
     is_read_only: bool = False
@@ -74,11 +74,11 @@ _RIGHTS: Final = frozenset({"42501", "28000", "28P01", "3D000"})
 _VALUE: Final = frozenset({"22000", "22021", "22P05"})
 """A value the driver could not encode, or text that the server cannot keep."""
 _STALE: Final = frozenset({"42883", "42P01", "42703", "42804"})
-"""What a statement meets whose functions were replaced by another version."""
+"""Codes of a statement whose functions another version has replaced."""
 _REPLACED: Final = "cache lookup failed for function"
-"""What it says when that happens between its planning and the call; then there is a new one."""
+"""The message when that happens between planning and the call; the new function is there by then."""
 _PREPARED: Final = frozenset({"26000", "42P05"})
-"""What a prepared statement meets behind a proxy that gives it another server's connection each time."""
+"""Codes of a prepared statement behind a proxy that changes the server connection each time."""
 _CONNECTION: Final = (
     asyncpg.PostgresConnectionError,
     asyncpg.InterfaceError,
@@ -93,7 +93,7 @@ UNREADABLE_URL: Final = (
 _NO_AUTHORITY: Final = "root certificate file"
 _NOT_TAKEN: Final = "unsupported startup parameter"
 _NOT_BEGUN: Final = "cannot switch to state"
-"""What the driver says, before it sends anything, of a connection that the server has just ended."""
+"""The driver's message, before it sends anything, on a connection that the server has just ended."""
 
 
 def understand(error: BaseException, *, sent: bool) -> Trouble:
@@ -109,14 +109,14 @@ def understand(error: BaseException, *, sent: bool) -> Trouble:
         return trouble
     if isinstance(error, (ValueError, TypeError, OverflowError)) and not isinstance(error, OSError):
         # The driver could not encode an argument: nothing was sent.
-        told = InvalidInput(f"the store cannot keep this value: {reason}")
-        return Trouble(verdict=Verdict.REFUSED, reason=reason, told=told)
+        refusal = InvalidInput(f"the store cannot keep this value: {reason}")
+        return Trouble(verdict=Verdict.REFUSED, reason=reason, error=refusal)
     if isinstance(error, asyncpg.InternalClientError) and str(error).startswith(_NOT_BEGUN):
         return Trouble(verdict=Verdict.ELSEWHERE, reason=reason)
     if isinstance(error, _CONNECTION):
         return Trouble(verdict=Verdict.LOST if sent else Verdict.ELSEWHERE, reason=reason)
     return Trouble(
-        verdict=Verdict.REFUSED, reason=reason, told=Corrupt(f"the store's driver failed: {reason}")
+        verdict=Verdict.REFUSED, reason=reason, error=Corrupt(f"the store's driver failed: {reason}")
     )
 
 
@@ -159,20 +159,20 @@ def _of_state(state: str, reason: str) -> Trouble:
         return Trouble(verdict=Verdict.OUT_OF_TIME, reason=reason)
     if state in _UNKNOWN:
         return Trouble(verdict=Verdict.LOST, reason=reason)
-    told: FlowFabricError
+    refusal: FlowFabricError
     if state in _FULL:
-        told = Unavailable(f"the store has no room or memory left: {reason}")
-        return Trouble(verdict=Verdict.REFUSED, reason=reason, told=told, is_full=True)
+        refusal = Unavailable(f"the store has no room or memory left: {reason}")
+        return Trouble(verdict=Verdict.REFUSED, reason=reason, error=refusal, is_full=True)
     elif state in _RIGHTS:
-        told = Unavailable(f"the store refuses this user: {reason}")
+        refusal = Unavailable(f"the store refuses this user: {reason}")
     elif state in _VALUE:
-        told = InvalidInput(f"the store cannot keep this value: {reason}")
+        refusal = InvalidInput(f"the store cannot keep this value: {reason}")
     elif state in _STALE:
-        told = Unavailable(
+        refusal = Unavailable(
             f"the store's functions are those of another version of FlowFabric ({reason}): restart with that version"
         )
     elif state in _PREPARED:
-        told = Unavailable(
+        refusal = Unavailable(
             f"prepared statements get lost on the way ({reason}): behind a proxy that pools transactions, add "
             "?pooler=transaction to the store's URL"
         )
@@ -181,8 +181,8 @@ def _of_state(state: str, reason: str) -> Trouble:
     elif state[:2] == "57":
         return Trouble(verdict=Verdict.ELSEWHERE, reason=reason)
     else:
-        told = Corrupt(f"the store answered with an error: {state} {reason}")
-    return Trouble(verdict=Verdict.REFUSED, reason=reason, told=told)
+        refusal = Corrupt(f"the store answered with an error: {state} {reason}")
+    return Trouble(verdict=Verdict.REFUSED, reason=reason, error=refusal)
 
 
 def _reason(error: BaseException) -> str:
@@ -195,7 +195,7 @@ def _reason(error: BaseException) -> str:
 def gave_up(trouble: Trouble, *, changes: bool) -> FlowFabricError:
     """Build the error for a call that ends with this trouble; `changes`: it would have changed something."""
     if trouble.verdict is Verdict.REFUSED:
-        return trouble.told or Corrupt(trouble.reason)
+        return trouble.error or Corrupt(trouble.reason)
     if changes and trouble.verdict is Verdict.LOST:
         return OutcomeUnknown(f"{trouble.reason}; the call had been sent")
     if trouble.verdict is Verdict.OUT_OF_TIME:
@@ -237,6 +237,6 @@ def refused_at_opening(error: BaseException, address: str) -> FlowFabricError:
         # What cannot be read may be a part of the password.
         return Misuse(UNREADABLE_URL)
     trouble = understand(error, sent=False)
-    if state is not None and trouble.told is not None:
-        return trouble.told
+    if state is not None and trouble.error is not None:
+        return trouble.error
     return Unavailable(f"{address} cannot be reached: {reason}")

@@ -1,11 +1,11 @@
 """The listener: one connection of this process, outside the pool, on which commits of all processes are heard.
 
-Writers only tell what somebody sleeps for. A process shows that by shared session locks on this connection, one per
-(kind, bucket); `sql/functions/_core/announcing.sql` has the other half of the protocol. Locks are taken when somebody
-is about to sleep, before the look that decides it, and are let go some seconds after the last sleeper left, so that a
-process that keeps going to sleep asks nothing of the server for it. What must stay true: `hold` answers True only for
-what is told from then on; whatever was not covered, for however short a time, is looked at again; a connection whose
-state is in doubt is closed. Where the server cannot be listened to (a proxy lends connections for one transaction
+Writers notify only about keys that a call waits for. A process shows that by shared session locks on this connection,
+one per (kind, bucket); `sql/functions/_core/announcing.sql` has the other half of the protocol. Locks are taken when a
+call is about to sleep, before the look that decides it, and are let go some seconds after the last sleeper left, so
+that a process that keeps going to sleep asks nothing of the server for it. What must stay true: `hold` answers True
+only for what is told from then on; whatever was not covered, for however short a time, is looked at again; a connection
+whose state is in doubt is closed. Where the server cannot be listened to (a proxy lends connections for one transaction
 only), nothing is held and everybody looks by themselves; that is said once, and tried again from time to time.
 """
 
@@ -31,7 +31,7 @@ _LOG: Final = log.get_logger("flowfabric.backends.postgres")
 QUERIES: Final = "sql/queries/push.sql"
 
 Key = tuple[str, int]
-"""What is slept for: kind and bucket."""
+"""The subject of a wait: kind and bucket."""
 
 ANSWER_TIMEOUT_S: Final = 3.0
 """How long the server may take for one of the listener's statements before the connection counts as lost."""
@@ -58,7 +58,7 @@ _APPLICATION: Final = presence.name_of(len(MIGRATIONS), listens=True)
 
 
 class Deaf(Exception):
-    """The server was reached, and what is told there does not arrive here."""
+    """The server was reached, but its notifications do not arrive."""
 
 
 class _Line:
@@ -80,7 +80,7 @@ class _Line:
 
 
 class Listener:
-    """Hears what is told, and shows that somebody sleeps. `begin` it, `close` it; belongs to its event loop."""
+    """Receives notifications, and shows writers that calls wait. `begin` it, `close` it; belongs to its event loop."""
 
     def __init__(
         self, store: Store, *, hear: Callable[[str], None], covered: Callable[[Iterable[Key] | None], None]
@@ -89,7 +89,7 @@ class Listener:
         self._store = store
         store.pool.on_renewed = self._doubt
         self._hear = hear
-        self._told_covered = covered
+        self._on_covered = covered
         self._sql: Final = store.sql(QUERIES)
         self._line: _Line | None = None
         self._task: asyncio.Task[None] | None = None
@@ -107,11 +107,11 @@ class Listener:
         self._has_warned = False
         self._is_closed = False
 
-    # For whom sleeps ----------------------------------------------------------------------------------------------
+    # For waiting calls --------------------------------------------------------------------------------------------
 
     @property
     def is_listening(self) -> bool:
-        """Whether what is told arrives here."""
+        """Whether notifications arrive."""
         return self._line is not None
 
     def begin(self) -> None:
@@ -120,13 +120,13 @@ class Listener:
             self._task = self._store.spawn(self._run())
 
     async def tried(self) -> bool:
-        """Return whether what is told arrives here, once that is known."""
+        """Return whether notifications arrive, once that is known."""
         self.begin()
         await self._tried.wait()
         return self.is_listening
 
     def want(self, keys: Iterable[Key]) -> None:
-        """Note that somebody may sleep for these; `unwant` takes it back."""
+        """Note that a call may wait for these keys; `unwant` takes it back."""
         for key in keys:
             self._wanted[key] = self._wanted.get(key, 0) + 1
             self._left_at.pop(key, None)
@@ -142,7 +142,7 @@ class Listener:
                 self._left_at[key] = time.monotonic()
 
     def hold(self, keys: Sequence[Key]) -> bool:
-        """Return whether every commit that concerns these, which are wanted, is told.
+        """Return whether every commit affecting these wanted keys notifies this process.
 
         Where it is not so yet, `covered` says when it is, or when everybody has to look for another reason.
         """
@@ -166,7 +166,7 @@ class Listener:
         asking = self._store.spawn(self._try_to_lead(self._line, name))
         self._asking.add(asking)
         asking.add_done_callback(self._asking.discard)
-        # Whoever asks is not cancelled with what is asked when the store is closed.
+        # Closing the store cancels the task, but not its caller.
         await asyncio.wait((asking,))
         return asking.cancelled() or asking.result()
 
@@ -240,13 +240,13 @@ class Listener:
             self._line.lost.set()
 
     async def _listen(self, line: _Line) -> None:
-        """Listen, and make sure that what is told on another connection arrives on this one."""
+        """Listen, and make sure that a notification from another connection arrives on this one."""
         if await self._is_replaced(line):
             raise Unavailable("the server takes no changes now")
         self._probed.clear()
         self._probe = f"p {secrets.token_hex(8)}"
         channel = await line.connection.fetchval(self._sql["channel"], timeout=ANSWER_TIMEOUT_S)
-        await asyncio.wait_for(line.connection.add_listener(channel, self._notified), ANSWER_TIMEOUT_S)
+        await asyncio.wait_for(line.connection.add_listener(channel, self._on_notification), ANSWER_TIMEOUT_S)
         await self._store.calls.rows(self._sql["tell"], self._probe)
         try:
             async with within(PROBE_TIMEOUT_S):
@@ -258,7 +258,7 @@ class Listener:
             await line.connection.execute(self._sql[name], timeout=ANSWER_TIMEOUT_S)
         await self._take_wanted(line)
         self._line = line
-        self._told_covered(None)
+        self._on_covered(None)
         self._tried.set()
         if self._has_warned:
             self._has_warned = False
@@ -297,9 +297,9 @@ class Listener:
         self._left_at.clear()
         if self._line is not None:
             self._line = None
-            self._told_covered(None)
+            self._on_covered(None)
 
-    def _notified(self, _connection: object, _pid: int, _channel: str, payload: object) -> None:
+    def _on_notification(self, _connection: object, _pid: int, _channel: str, payload: object) -> None:
         text = str(payload)
         if text.startswith("p "):
             if text == self._probe:
@@ -321,7 +321,7 @@ class Listener:
     async def _take(self) -> None:
         """Take the locks of everything that is wanted, for as long as something is not covered."""
         try:
-            # Those who are about to sleep in this turn of the event loop are served together.
+            # Calls that begin to wait in this turn of the event loop are served together.
             pause_s = 0.0
             while (line := self._line) is not None:
                 await asyncio.sleep(pause_s)
@@ -340,14 +340,14 @@ class Listener:
         waiting: list[Key] = []
         for pause_s in (0.0, *TRY_AGAIN_S):
             await asyncio.sleep(pause_s)
-            await self._passed(line, "hold", [key for key in self._wanted if key not in self._held])
+            await self._lock_or_probe(line, "hold", [key for key in self._wanted if key not in self._held])
             waiting = [key for key in self._wanted if key in self._held and key not in self._covered]
             if pause_s:
-                await self._passed(line, "try_passed", waiting)
+                await self._lock_or_probe(line, "try_passed", waiting)
             if self._covered.issuperset(self._wanted):
                 return
         for key in waiting[:WAITED_FOR_MAX]:
-            # Somebody always writes there, or for long. Waiting in line makes all who come later tell.
+            # Writers never pause there, or one takes long. Queueing for the lock makes all later ones notify.
             try:
                 await self._ask(line, "wait_passed", *key)
             except ERRORS:
@@ -356,7 +356,7 @@ class Listener:
             else:
                 self._cover(line, [key])
 
-    async def _passed(self, line: _Line, name: str, keys: Sequence[Key]) -> None:
+    async def _lock_or_probe(self, line: _Line, name: str, keys: Sequence[Key]) -> None:
         """Take locks, or see whether the writers have ended that were under way when they were taken."""
         if not keys:
             return
@@ -369,10 +369,10 @@ class Listener:
         if keys and not line.lost.is_set():
             self._covered.update(keys)
             if line is self._line:
-                self._told_covered(keys)
+                self._on_covered(keys)
 
     async def _let_go(self, line: _Line, now: float) -> None:
-        """Give back what nobody has wanted for a while."""
+        """Release locks and leads that have been unused for a while."""
         gone = [key for key, left_at in self._left_at.items() if now - left_at >= KEEP_S]
         for key in gone:
             del self._left_at[key]

@@ -155,10 +155,10 @@ def prefix_range(prefix: str | None) -> tuple[str, str] | None:
     if prefix is None or any((prefix[at] == "-") != (at in _UUID_DASHES) for at in range(len(prefix))):
         return None
     low, high = (prefix.replace("-", "").ljust(32, digit) for digit in "0f")
-    return _dashed(low), _dashed(high)
+    return _uuid_of(low), _uuid_of(high)
 
 
-def _dashed(digits: str) -> str:
+def _uuid_of(digits: str) -> str:
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
 
 

@@ -1,7 +1,7 @@
 """Opening a store: read the URL, ask the server what it is, refuse what cannot keep executions, agree on what it is.
 
 Nothing is written before the server has been looked at, and nothing at all when the schema is up to date, so that a
-role without any right to change it is enough. What is refused is `gates`' business, what is in a schema `migrate`'s.
+role without any right to change it is enough. `server_check` refuses servers; `migrate` makes the schema.
 """
 
 from __future__ import annotations
@@ -63,13 +63,13 @@ _TRANSACTION: Final = "transaction"
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True):
-    """What a URL asks for."""
+    """A parsed URL."""
 
     where: Where
     schema: str
     pool_size: int
     durability: Durability | None
-    """What acknowledgements must promise at least; None: whatever the server is set to."""
+    """The least durability of acknowledgements; None: the server's setting counts."""
     listener: Where | None
     """How to reach the server itself, to hear what it announces; None: there is only the proxy."""
 
@@ -80,7 +80,7 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Found(msgspec.Struct, frozen=True, kw_only=True):
-    """What was found where a URL points."""
+    """The server and the store at a URL."""
 
     server: Server
     layout: Layout
@@ -92,7 +92,7 @@ def parse(url: str) -> Target:
     Options of this engine: `schema` (ff), `pool_size` (FF_POSTGRES_POOL_SIZE, else 10), `pooler=transaction` behind a
     proxy that pools transactions, `listener=host:port` of the server itself behind such a proxy,
     `durability=memory|fsync|replicated`, `password_file` with the password, which is read for each new connection.
-    What others mean is said in `url_options`.
+    `url_options` reads the others.
     Raises: Misuse.
     """
     scheme, separator, _ = url.partition("://")

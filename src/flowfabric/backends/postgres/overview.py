@@ -63,7 +63,7 @@ class PostgresOverviews:
         found = await self._calls.rows(
             self._sql["failures"], *_place(command, command.from_ms), FAILURES_MAX + 1
         )
-        ended = [_failed(*row) for row in found[:FAILURES_MAX]]
+        ended = [_failure_of_row(*row) for row in found[:FAILURES_MAX]]
         return cause_rules.causes(
             ended, command, await self._calls.now_ms(), is_whole=len(found) <= FAILURES_MAX
         )
@@ -90,7 +90,7 @@ def _place(command: Any, from_ms: int) -> tuple[Any, ...]:
     return command.namespace, command.lane, command.kind, from_ms // MINUTE_MS
 
 
-def _failed(
+def _failure_of_row(
     partition: int, uuid: str, namespace: str, kind: str, at_ms: int, stored: Sequence[str] | None
 ) -> Ended:
     failure = failure_of(stored)

@@ -1,4 +1,4 @@
-"""What a server must be to keep executions, and what its acknowledgements promise.
+"""Requirements on a server, and the durability of its acknowledgements.
 
 Everything is read in one statement that any role may run. Refused are servers that are too old, that do not flush what
 they acknowledge (`fsync=off` loses the whole database in a crash, unless the log is kept elsewhere), that keep text in
@@ -37,7 +37,7 @@ _NEON: Final = "walproposer"
 
 
 class Server(msgspec.Struct, frozen=True, kw_only=True):
-    """What a server says about itself."""
+    """A server's version and settings: the answer to QUESTION."""
 
     number: int
     version: str
@@ -62,7 +62,7 @@ class Server(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def durability(self) -> Durability:
-        """What an acknowledgement promises."""
+        """The durability of an acknowledgement."""
         match self.synchronous_commit:
             case "off":
                 return Durability.MEMORY

@@ -1,4 +1,4 @@
-"""What `execution_create` is given for one create, and what its answers mean.
+"""The arguments of `execution_create` for one create, and its answers.
 
 Creates of a kind have most in common: where they belong, and what functions need of their policies. That is a shape,
 one JSON text; the function looks at every distinct shape of a batch once. Nothing here needs a driver, so that an
@@ -63,7 +63,7 @@ _STATES: Final = {state.value: state for state in PublicState}
 
 
 class Published(msgspec.Struct, frozen=True):
-    """What a worker published about a kind."""
+    """A task's defaults, as a worker published them."""
 
     defaults: KindDefaults
     stamp: str
@@ -71,7 +71,7 @@ class Published(msgspec.Struct, frozen=True):
 
 
 class Shape(msgspec.Struct, omit_defaults=True, kw_only=True):
-    """What creates have in common, as functions read it."""
+    """The values that creates share, as functions read them."""
 
     namespace: str
     lane: str
@@ -112,7 +112,7 @@ class Prepared(msgspec.Struct, frozen=True):
 
 
 def published_of(stored: bytes) -> Published:
-    """Decode what a worker published about a kind."""
+    """Decode a task's published defaults."""
     try:
         return Published(_DEFAULTS.decode(stored), hashlib.sha256(stored).hexdigest()[:16])
     except msgspec.MsgspecError as error:
@@ -120,7 +120,7 @@ def published_of(stored: bytes) -> Published:
 
 
 def shape_of(definition: ExecutionDefinition, stamp: str | None) -> Shape:
-    """Take out of a definition what functions need."""
+    """Return the part of a definition that functions need."""
     policy = definition.policy
     window_ms = policy.dedup_window_ms
     shape = Shape(

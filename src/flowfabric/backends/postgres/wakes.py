@@ -64,14 +64,14 @@ def change_bucket(uuid: str) -> int:
 
 
 class Wakes:
-    """What wakes this process's waiters. The listener connects when somebody first waits; `close` it."""
+    """Wakes this process's waiters. The listener connects at the first wait; `close` it."""
 
     def __init__(self, store: Store, catalog: Catalog) -> None:
         self._store = store
         self._wakeups = store.wakeups
         self._catalog = catalog
         self._sql: Final = store.sql(QUERIES)
-        self.listener: Final = Listener(store, hear=self._heard, covered=self._covered)
+        self.listener: Final = Listener(store, hear=self._on_notification, covered=self._on_covered)
         self._sleepers: Final[dict[Key, dict[Waiter, None]]] = {}
         self._claims: Final[dict[ClaimWaiter, LeaseClaim]] = {}
         self._looking: asyncio.Task[None] | None = None
@@ -83,7 +83,7 @@ class Wakes:
         await self.listener.close()
 
     async def is_push(self) -> bool:
-        """Say whether waiting calls are told; looks for themselves are what is left otherwise."""
+        """Say whether waiters are notified; otherwise they poll."""
         return await self.listener.tried()
 
     # Claims -------------------------------------------------------------------------------------------------------
@@ -178,7 +178,7 @@ class Wakes:
             self._wakeups.remove_watcher(uuid, waiter)
 
     async def tell_lost(self, lost: LostLease) -> None:
-        """Tell a worker that it has lost a lease: all processes hear of it, whether or not somebody sleeps."""
+        """Tell a worker that it has lost a lease: all processes hear of it, whether or not a call waits."""
         await self._store.calls.rows(self._sql["tell"], f"l {lost.encode()}")
 
     # Timers -------------------------------------------------------------------------------------------------------
@@ -194,12 +194,12 @@ class Wakes:
 
     # Hearing ------------------------------------------------------------------------------------------------------
 
-    def _heard(self, payload: str) -> None:
+    def _on_notification(self, payload: str) -> None:
         what, _, rest = payload.partition(" ")
         match what:
             case "w":
                 route_id, _, how_many = rest.partition(" ")
-                self._work_heard(int(route_id), int(how_many))
+                self._on_work(int(route_id), int(how_many))
             case "x":
                 deliver(self._wakeups.wake_watchers((rest,)))
             case "d":
@@ -213,7 +213,7 @@ class Wakes:
                 # A newer version of the engine tells more than this one knows of.
                 return
 
-    def _work_heard(self, route_id: int, how_many: int) -> None:
+    def _on_work(self, route_id: int, how_many: int) -> None:
         if not self._claims:
             return
         route = self._catalog.route(route_id)
@@ -227,7 +227,7 @@ class Wakes:
         try:
             route = await self._catalog.route_of(route_id)
         except FlowFabricError as error:
-            # Whoever sleeps looks for it before long.
+            # Sleeping claims look for it before long.
             _LOG.warning("look_failed", code=error.code, error=error.message)
             return
         if route is not None:
@@ -237,7 +237,7 @@ class Wakes:
         topic = Topic(route.namespace, route.lane, route.kind, route.required)
         deliver(self._wakeups.wake_claims(topic, how_many))
 
-    # Who sleeps for what ------------------------------------------------------------------------------------------
+    # Sleepers by key ----------------------------------------------------------------------------------------------
 
     def _watch(self, waiter: Waiter, keys: Iterable[Key]) -> None:
         self.listener.want(keys)
@@ -252,8 +252,8 @@ class Wakes:
             if not sleepers:
                 del self._sleepers[key]
 
-    def _covered(self, keys: Iterable[Key] | None) -> None:
-        """Have those look again who sleep for what is covered from now on; None: everybody, and for everything."""
+    def _on_covered(self, keys: Iterable[Key] | None) -> None:
+        """Wake the waiters of keys that are covered from now on; None: all waiters."""
         if keys is None:
             self._catalog.invalidate()
             deliver([*self._wakeups.wake_all(), *self._wakeups.wake_timers(0)])

@@ -67,7 +67,7 @@ class Creator:
         misplaced = rules.place(command, self._partitions)
         if misplaced is not None:
             raise misplaced
-        repeated = self._repeated(transaction, command)
+        repeated = self._answer_repeat(transaction, command)
         if repeated is not None:
             if repeated.refusal is not None:
                 raise repeated.refusal
@@ -112,7 +112,7 @@ class Creator:
             self._partitions, namespace=command.namespace, idempotency_key=command.idempotency_key
         )
 
-    def _repeated(
+    def _answer_repeat(
         self, transaction: Transaction, command: ExecutionCreate
     ) -> Decision[ExecutionDuplicate] | None:
         """Answer a create whose id or live key is known."""

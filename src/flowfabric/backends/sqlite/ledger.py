@@ -36,7 +36,7 @@ class SqliteLedger:
             if question.execution_id not in found:
                 raise ExecutionNotFound(execution_id=question.execution_id)
             while True:
-                decision = question.decide(_shown(transaction, question, found), transaction.now_ms)
+                decision = question.decide(_input_of_rule(transaction, question, found), transaction.now_ms)
                 further = question.after(decision)
                 if further is None:
                     break
@@ -63,7 +63,7 @@ def _load(
     }
 
 
-def _shown(transaction: Transaction, asked: Asked, found: Mapping[ExecutionId, Row]) -> Loaded:
+def _input_of_rule(transaction: Transaction, asked: Asked, found: Mapping[ExecutionId, Row]) -> Loaded:
     """Return the rule's run with the others, and with the superseded attempt that its fence names."""
     row = found[asked.execution_id]
     loaded, latest = row.loaded, row.loaded.record.attempt

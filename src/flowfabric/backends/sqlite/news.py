@@ -1,4 +1,4 @@
-"""What a group of commits announces: to the waiters of this process, and in a datagram to the others."""
+"""The announcements of a group of commits: to the waiters of this process, and in a datagram to the others."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class News:
             self.due_at_ms = at_ms
 
     def wake(self, wakeups: Wakeups) -> list[Wake]:
-        """Wake whom it concerns in this process."""
+        """Wake the waiters in this process that it concerns."""
         wakes: list[Wake] = []
         for topic, count in self.work.items():
             wakes += wakeups.wake_claims(topic, count)

@@ -215,17 +215,17 @@ def _inspect_at_rest(path: Path) -> bool:
     """Inspect a file; that it is damaged counts only if nobody has written to it meanwhile."""
     deadline = time.monotonic() + BUSY_PATIENCE_S
     while True:
-        before = _written(path)
+        before = _write_stamp(path)
         try:
             return _inspect(path)
         except Corrupt:
-            is_at_rest = _written(path) == before and time.time_ns() - before[0] >= _SETTLED_NS
+            is_at_rest = _write_stamp(path) == before and time.time_ns() - before[0] >= _SETTLED_NS
             if is_at_rest or time.monotonic() > deadline:
                 raise
         time.sleep(_SETTLED_NS / 1e9)
 
 
-def _written(path: Path) -> tuple[int, int, int]:
+def _write_stamp(path: Path) -> tuple[int, int, int]:
     """Return when a file was last written to, its size and that of its log; zeros for what is not there."""
     try:
         status = path.stat()
@@ -389,7 +389,7 @@ def _write_ahead(connection: sqlite3.Connection) -> None:
 
 
 class NotAlone(Exception):
-    """The schema has to be changed, and somebody else has the file open."""
+    """The schema has to be changed, and another connection has the file open."""
 
 
 def open_writer(
@@ -426,11 +426,11 @@ def _still_open(target: Target) -> Misuse:
 
 
 class Header(NamedTuple):
-    """What was decided when the store was made."""
+    """The settings that were fixed when the store was made."""
 
     partitions: PartitionCounts
     retention_ms: int
-    """Of finished executions, when nobody says."""
+    """The default for finished runs."""
 
 
 def prepare(
@@ -441,7 +441,7 @@ def prepare(
     Raises: Misuse when `partitions` differ from the store's, or it was written by a newer version; NotAlone.
     """
     connection.execute(_SQL["busy_timeout"])
-    applied = _applied(connection)
+    applied = _read_ledger(connection)
     steps = migrations.pending(MIGRATIONS, applied)
     if steps:
         began = time.monotonic()
@@ -481,7 +481,7 @@ def _let_others_in(connection: sqlite3.Connection) -> None:
     _write_ahead(connection)
 
 
-def _applied(connection: sqlite3.Connection) -> dict[int, str]:
+def _read_ledger(connection: sqlite3.Connection) -> dict[int, str]:
     if connection.execute(_SQL["has_ledger"]).fetchone() is None:
         return {}
     return dict(connection.execute(_SQL["read_ledger"]).fetchall())
@@ -493,7 +493,7 @@ def _migrate(connection: sqlite3.Connection, partitions: PartitionCounts, now_ms
     for step in MIGRATIONS:
         connection.execute(_SQL["begin"])
         try:
-            if step.number in _applied(connection):
+            if step.number in _read_ledger(connection):
                 connection.execute(_SQL["rollback"])
                 continue
             if step.number == 1:

@@ -307,7 +307,7 @@ class Writer:
         """Copy the log back if it is time, between two groups. Failing is no harm: it is tried again."""
         if self._connection is not None and self._log.is_due(idle=idle):
             with contextlib.suppress(sqlite3.Error, FlowFabricError):
-                self._log.copy_back(self._locked)
+                self._log.copy_back(self._write_lock)
 
     def _group(self, jobs: list[_Job]) -> None:
         """Run jobs in one transaction; if that fails for more than a refusal, run each in its own."""
@@ -372,7 +372,7 @@ class Writer:
         return [job for job in jobs if job.alone is None]
 
     @contextlib.contextmanager
-    def _locked(self) -> Generator[sqlite3.Connection]:
+    def _write_lock(self) -> Generator[sqlite3.Connection]:
         """Hold the write lock, for what is no group of operations."""
         connection = self._lock(LOG_PATIENCE_S)
         try:

@@ -94,7 +94,7 @@ class Calls:
         self._clock = clock
         self._load = load
         self._confirm = confirm
-        """What follows every mutation, by hash tag, when replicas must have it; the last one tells how many do."""
+        """Builds the commands that follow a write when replicas must have it; the last reply counts them."""
         self.effects: Effects | None = None
 
     @property
@@ -208,7 +208,7 @@ class Calls:
             except (OutcomeUnknown, asyncio.CancelledError):
                 self.doubt(partition, rid)
                 raise
-            answer = self._checked(replies, len(before))
+            answer = self._function_reply(replies, len(before))
             if answer is not None and not (answer[0] != 1 and answer[0] == MOVING):
                 break
             left_s = deadline - time.monotonic()
@@ -224,7 +224,7 @@ class Calls:
             else:
                 await asyncio.sleep(pause_s * (0.5 + random.random()))  # noqa: S311  # sleeps: until the slot has moved
                 pause_s = min(pause_s * 2, 0.2)
-        result = await self._finished(partition, rid, answer)
+        result = await self._finish(partition, rid, answer)
         if self._confirm is not None and not _is_confirmed(replies):
             raise OutcomeUnknown(UNCONFIRMED)
         return result
@@ -234,10 +234,10 @@ class Calls:
         if self.effects is not None and partition is not None:
             self.effects.doubt(partition, rid)
 
-    def _checked(self, replies: Sequence[Answer], at: int) -> list[Any] | None:
+    def _function_reply(self, replies: Sequence[Answer], at: int) -> list[Any] | None:
         """Return the function's reply, None when the library has to be loaded first.
 
-        What was refused before it matters only to those who needed it, and the function says who that is: it may have
+        A failed command before it matters only to the items that needed it. The function names these, and may have
         carried out the rest.
         """
         answer = replies[at]
@@ -252,7 +252,7 @@ class Calls:
                 raise failed(found)
         return answer
 
-    async def _finished(self, partition: Partition | None, rid: str | None, answer: list[Any]) -> list[Any]:
+    async def _finish(self, partition: Partition | None, rid: str | None, answer: list[Any]) -> list[Any]:
         code, head, due = answer[0], answer[1], answer[2]
         effects = self.effects
         if effects is not None and partition is not None:

@@ -24,7 +24,7 @@ from flowfabric.contract.execution import ExecutionInfo
 from flowfabric.contract.ids import ExecutionId
 
 BELL: Final = "changes"
-"""What readers of the feed wait for, as others wait for an execution; also the name of its channel."""
+"""A stand-in run: readers of the feed wait for its changes. Also the name of its channel."""
 LOOKED_AT_MAX: Final = 1_000
 RENEWED_EVERY_MS: Final = 60_000
 _CURSOR: Final = re.compile(r"([0-9a-f]{1,13})-([0-9a-f]{0,8})")
@@ -104,14 +104,14 @@ class ValkeyChanges:
             subscriber = self._store.client.subscriber()
             self._hearing = self._store.spawn(
                 _all(
-                    subscriber.add(partition.channel(BELL).encode(), partition.slot, self._heard)
+                    subscriber.add(partition.channel(BELL).encode(), partition.slot, self._on_change)
                     for partition in self._streams
                 )
             )
-        # Who is not heard of is looked for every few seconds.
+        # Without a subscription, readers look every few seconds.
         await asyncio.wait((self._hearing,))
 
-    def _heard(self, _: bytes) -> None:
+    def _on_change(self, _: bytes) -> None:
         deliver(self._store.wakeups.wake_watchers((BELL,)))
 
     async def _page(self, command: ChangeRead, place: Place) -> ChangePage:

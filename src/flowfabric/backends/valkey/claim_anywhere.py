@@ -1,7 +1,7 @@
 """Claiming where all keys are on one server: choosing, leasing and what the hints become are one step, and one call.
 
-A claim that finds nothing and may wait does so in the store: whoever brings work for it leases it there and then, and
-what it got is published on a channel of this process. On a cluster the hints and the work are in different places, and
+A claim that finds nothing and may wait does so in the store: the call that brings work leases it there and then, and
+the leases are published on a channel of this process. On a cluster the hints and the work are in different places, and
 `claim` goes from one to the other. What must stay true: both keep the same order and answer the same; a claim that
 sleeps is in the store's line for every route it fits, or is about to be woken; and what a caller got that has gone is
 handed back.
@@ -37,11 +37,11 @@ MANY: Final = 32
 _GROUP_VALUES: Final = 4
 _READ: Final = msgspec.msgpack.Decoder(list[Any]).decode
 _FIRST, _GOES_ON, _HAS_WAITED = 0, 1, 2
-"""What a look is to a claim: the first one, one after others that found nothing, one after it waited in the store."""
+"""Kinds of looks: the first of a claim, one after empty looks, one after it waited in the store."""
 
 
-class _Named(NamedTuple):
-    """What the routes that claims look at are called."""
+class _RouteNames(NamedTuple):
+    """A claim's routes, as the function takes them."""
 
     routes: Sequence[Route]
     lanes: Sequence[str]
@@ -65,9 +65,9 @@ class _Place:
         self.routes: Sequence[Route] = ()
         """For whose work it is in line."""
         self.ids: Sequence[str] = ()
-        """What its leases and attempts are to be called."""
+        """The ids for its leases and attempts."""
         self.got: list[Any] | None = None
-        """What it was leased while it waited: the route, and what a call answers with."""
+        """The leases it got while it waited: the route, then the values of a call's reply."""
 
     def wake(self) -> None:
         """Have its callers see what it got, or look again."""
@@ -98,14 +98,14 @@ class ClaimsAnywhere:
         self._places: Final[dict[str, _Place]] = {}
         self._place_of: Final[dict[ClaimWaiter, _Place]] = {}
         self._unsubscribe: Callable[[], None] | None = None
-        self._named: _Named = _Named((), (), (), None)
+        self._route_names: _RouteNames = _RouteNames((), (), (), None)
 
     async def start(self) -> None:
         """Listen for what claims got that wait."""
         subscriber = self._client.subscriber()
-        await subscriber.add(self._channel.encode(), keys.GLOBAL_SLOT, self._heard)
-        await subscriber.add(keys.FORGOTTEN_CHANNEL.encode(), keys.GLOBAL_SLOT, self._forgotten)
-        self._unsubscribe = self._catalog.subscribe(self._routes_changed)
+        await subscriber.add(self._channel.encode(), keys.GLOBAL_SLOT, self._on_leases)
+        await subscriber.add(keys.FORGOTTEN_CHANNEL.encode(), keys.GLOBAL_SLOT, self._on_expiry)
+        self._unsubscribe = self._catalog.subscribe(self._on_route_change)
 
     def stop(self) -> None:
         """Take no more interest; nothing more is leased to claims of this process while they wait."""
@@ -113,8 +113,8 @@ class ClaimsAnywhere:
             self._unsubscribe()
             self._unsubscribe = None
             subscriber = self._client.subscriber()
-            subscriber.remove(self._channel.encode(), self._heard)
-            subscriber.remove(keys.FORGOTTEN_CHANNEL.encode(), self._forgotten)
+            subscriber.remove(self._channel.encode(), self._on_leases)
+            subscriber.remove(keys.FORGOTTEN_CHANNEL.encode(), self._on_expiry)
 
     # Waiting ------------------------------------------------------------------------------------------------------
 
@@ -147,7 +147,7 @@ class ClaimsAnywhere:
         if place.got is None:
             return ()
         _, *groups = place.got
-        leases = await self._leased(groups)
+        leases = await self._read_leases(groups)
         place.got = None
         first = leases[0]
         if first.lease_id not in place.ids:
@@ -159,7 +159,7 @@ class ClaimsAnywhere:
         place.is_in_line = False
         return leases
 
-    def _heard(self, message: bytes) -> None:
+    def _on_leases(self, message: bytes) -> None:
         """Take in what a claim got; without a message some may have been missed."""
         if not message:
             for place in self._places.values():
@@ -167,20 +167,20 @@ class ClaimsAnywhere:
             return
         claim_id, *got = _READ(message)
         place = self._places.get(claim_id)
-        # Who has gone meanwhile ends the claim in the store, and is told there.
+        # A caller that has gone ends its claim in the store, and gets the leases there.
         if place is not None:
             if not self._store.found.promise.waits:
                 # Otherwise it is a lease once a replica has it, which a look finds out.
                 place.got = got
             place.wake()
 
-    def _forgotten(self, claim_id: bytes) -> None:
+    def _on_expiry(self, claim_id: bytes) -> None:
         """Have a claim look again that the store does not know any more, because its clock jumped ahead."""
         place = self._places.get(claim_id.decode())
         if place is not None:
             place.wake()
 
-    def _routes_changed(self) -> None:
+    def _on_route_change(self) -> None:
         """Have claims look that are not in line for the routes they fit."""
         same: dict[tuple[int, int], bool] = {}
         for place in self._places.values():
@@ -195,10 +195,10 @@ class ClaimsAnywhere:
     async def _end(self, command: LeaseClaim) -> tuple[Lease, ...]:
         """Give a claim up: have it wait no more, and return what it got, which nobody is answered with from now on.
 
-        What another process was asked for with its id since is for that one to see to.
+        If another process has repeated the claim since, that process sees to it.
         """
         answer, *found = await self._call(command, (), (), look=_HAS_WAITED)
-        return await self._repeated(command, found) if answer == b"repeated" else ()
+        return await self._read_earlier_leases(command, found) if answer == b"repeated" else ()
 
     # Claiming -----------------------------------------------------------------------------------------------------
 
@@ -237,11 +237,11 @@ class ClaimsAnywhere:
                     # Others wait with this id, and are not in line any more.
                     place.wake()
             if answer == b"repeated":
-                repeated = await self._repeated(command, found)
+                repeated = await self._read_earlier_leases(command, found)
                 if repeated:
                     return await renew_all(repeated, self._renew) if look == _HAS_WAITED else repeated
             elif found:
-                return await self._leased(found)
+                return await self._read_leases(found)
             elif answer != b"more" and (answer == known or not await self._catalog.catch_up(since=known)):
                 break
             look = _GOES_ON
@@ -283,23 +283,23 @@ class ClaimsAnywhere:
                 return answer
             are_sent = True
 
-    def _names_of(self, routes: Sequence[Route]) -> _Named:
-        """Return what routes are called; most claims look at the same ones."""
-        if self._named.routes is not routes:
+    def _names_of(self, routes: Sequence[Route]) -> _RouteNames:
+        """Return the names of routes; most claims look at the same ones."""
+        if self._route_names.routes is not routes:
             rids = tuple(route.rid for route in routes)
             lanes = tuple(route.lane for route in routes)
             name = None
             if len(routes) >= MANY:
                 # A route's id stands for its lane, too.
                 name = hashlib.sha256(" ".join(rids).encode()).hexdigest()
-            self._named = _Named(routes, lanes, tuple(map(keys.hints, rids)), name)
-        return self._named
+            self._route_names = _RouteNames(routes, lanes, tuple(map(keys.hints, rids)), name)
+        return self._route_names
 
-    async def _repeated(self, command: LeaseClaim, found: Sequence[Any]) -> tuple[Lease, ...]:
+    async def _read_earlier_leases(self, command: LeaseClaim, found: Sequence[Any]) -> tuple[Lease, ...]:
         """Return the leases that a claim got before, and that still live."""
         return await self._leases.repeat(command, sorted({int(number) for number in found[0].split()}))
 
-    async def _leased(self, groups: Sequence[Any]) -> tuple[Lease, ...]:
+    async def _read_leases(self, groups: Sequence[Any]) -> tuple[Lease, ...]:
         """Read the leases of some partitions; make timers known that functions of an older version leave to us."""
         found: list[Found] = []
         for at in range(0, len(groups), _GROUP_VALUES):

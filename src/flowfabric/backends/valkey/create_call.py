@@ -1,4 +1,4 @@
-"""What is sent of a create: one call for those of one partition and route, and what its reply says of each."""
+"""The calls that create runs, one for each partition and route, and their replies."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class Prepared(msgspec.Struct):
     """The key under which its input is staged."""
     staged: tuple[Command, ...]
     values: tuple[Any, ...]
-    """What the function is told of it."""
+    """Its arguments for the function."""
     turn: tuple[str, int] | int | None = None
     """Its fairness key and step, or its place where that is known."""
 
@@ -89,17 +89,17 @@ def calls_of(members: Iterable[tuple[int, Prepared]]) -> list[Call]:
 
 
 def read(prepared: Prepared, item: Sequence[Any] | None) -> Outcome | None:
-    """Return what a create came to; None when it has to be sent again."""
+    """Return the outcome of a create; None when it has to be sent again."""
     if item is None:
         return None
     code, _, _, *rest = item
     if code == 1:
-        return _created(prepared, rest)
+        return _read_answer(prepared, rest)
     text = reply.text(code)
     return None if text in AGAIN else reply.refusal(text, rest[0], rest[1:])
 
 
-def _created(prepared: Prepared, answer: Sequence[Any]) -> Created:
+def _read_answer(prepared: Prepared, answer: Sequence[Any]) -> Created:
     """Read the function's answer."""
     definition = prepared.definition
     match answer:

@@ -33,7 +33,7 @@ _WINDOWS: Final = {
 
 
 class Persistence(msgspec.Struct, frozen=True, kw_only=True):
-    """What one primary does with writes."""
+    """The persistence settings of one primary."""
 
     address: str
     append_only: bool
@@ -45,13 +45,13 @@ class Persistence(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def level(self) -> Durability:
-        """What an acknowledgement of this primary alone promises."""
+        """The durability of an acknowledgement by this primary alone."""
         is_on_disk = self.append_only and self.fsync == "always" and not self.pauses_fsync
         return Durability.FSYNC if is_on_disk else Durability.MEMORY
 
     @property
     def window(self) -> str:
-        """What a crash loses, in words."""
+        """The loss in a crash, in words."""
         if not self.append_only:
             return "nothing is written before the next snapshot: a crash loses it"
         if self.pauses_fsync and self.fsync != "no":
@@ -78,11 +78,11 @@ def persistence_of(
 
 
 class Promise(msgspec.Struct, frozen=True, kw_only=True):
-    """What acknowledgements of this store promise."""
+    """The durability of this store's acknowledgements."""
 
     level: Durability
     window: str
-    """What is lost in a crash, in words."""
+    """The loss in a crash, in words."""
 
     @property
     def waits(self) -> bool:

@@ -108,7 +108,7 @@ class Feed:
                 most=limits.CHANGES_KEPT,
                 begins=begins and is_all,
                 places=msgspec.msgpack.encode(
-                    [part for each, place in places.items() for part in (str(each), _written(place))]
+                    [part for each, place in places.items() for part in (str(each), _encode_place(place))]
                 ),
                 changes=taken,
             )
@@ -195,7 +195,7 @@ class Feed:
         return place
 
 
-def _written(place: Place) -> str:
+def _encode_place(place: Place) -> str:
     return f"{place.number} {place.check or 0}"
 
 

@@ -134,7 +134,7 @@ class _Source:
         self.done = False
 
 
-class _Merged:
+class _FrameMerge:
     """The native streams of one attempt, merged by id."""
 
     def __init__(self, attempt_index: int, keys: dict[FrameMode, str], wanted: Slice, room: int) -> None:
@@ -209,11 +209,11 @@ class _Look:
         self._uuid = execution_uuid(execution_id)
         self._key = partition.execution(self._uuid)
 
-    def frames_of(self, attempt_index: int, wanted: Slice, room: int) -> _Merged:
+    def frames_of(self, attempt_index: int, wanted: Slice, room: int) -> _FrameMerge:
         """Prepare to read frames of an attempt."""
-        return _Merged(attempt_index, keys_of(self._partition, self._uuid, attempt_index), wanted, room)
+        return _FrameMerge(attempt_index, keys_of(self._partition, self._uuid, attempt_index), wanted, room)
 
-    async def begin(self, attempt_index: int, merged: _Merged) -> _Head:
+    async def begin(self, attempt_index: int, merged: _FrameMerge) -> _Head:
         """Look at the execution, one attempt and the first of its frames."""
         commands = merged.commands()
         fields, *entries, latest = await self._calls.read(
@@ -238,7 +238,7 @@ class _Look:
             attempt = superseded_of(fields[1], None)
         return _Head(record_of(packed, (None,) * 8), attempt, stream)
 
-    async def finish(self, merged: _Merged, stream: StreamRecord) -> tuple[StreamRecord, list[Frame]]:
+    async def finish(self, merged: _FrameMerge, stream: StreamRecord) -> tuple[StreamRecord, list[Frame]]:
         """Read what is still wanted of an attempt whose stream went as far as `stream` says."""
         while merged.stream is None or not merged.is_complete:
             *entries, found = await self._calls.read(

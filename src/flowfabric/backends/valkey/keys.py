@@ -19,7 +19,7 @@ GLOBAL: Final = "{w}:"
 GLOBAL_SLOT: Final = slot_of(b"{w}")
 
 
-def _hashed(*parts: str) -> str:
+def _digest(*parts: str) -> str:
     data = bytearray()
     for part in parts:
         encoded = part.encode()
@@ -30,12 +30,12 @@ def _hashed(*parts: str) -> str:
 @functools.lru_cache(maxsize=16_384)
 def route_id(namespace: str, lane: str, route: str) -> str:
     """Return the name of the index that holds the eligible executions of one namespace, lane and route."""
-    return _hashed(namespace, lane, route)[:20]
+    return _digest(namespace, lane, route)[:20]
 
 
 def idempotency_hash(namespace: str, idempotency_key: str) -> str:
     """Return what stands for an idempotency key in a key name."""
-    return _hashed(namespace, idempotency_key)[:32]
+    return _digest(namespace, idempotency_key)[:32]
 
 
 def fresh_nonce() -> str:
@@ -133,7 +133,7 @@ LIBRARIES: Final = GLOBAL + "libs"
 SWEEPER: Final = GLOBAL + "sweeper"
 SWEPT: Final = GLOBAL + "swept"
 LOOKED: Final = GLOBAL + "looked"
-"""When somebody last looked for what had not been told."""
+"""When the watch last looked for missing hints."""
 LANES_COMPARED: Final = GLOBAL + "compared"
 FEED: Final = GLOBAL + "feed"
 """The changes of all partitions of a cluster."""
@@ -142,14 +142,14 @@ GATHERED: Final = GLOBAL + "gathered"
 CONFIRMED: Final = "confirmed"
 """Behind any hash tag: written to be waited for when replicas must confirm what was written before."""
 CATALOG_CHANNEL: Final = GLOBAL + "ch:catalog:5"
-"""Whoever has the store open listens here; each layout has a channel of its own, so that newer versions can tell."""
+"""Every process with the store open listens here. Each layout has its own channel, so newer versions see older ones."""
 OLDER_CATALOG_CHANNELS: Final = (
     GLOBAL + "ch:catalog",
     *(f"{GLOBAL}ch:catalog:{layout}" for layout in range(2, 5)),
 )
 DUE_CHANNEL: Final = GLOBAL + "ch:due"
 LOST_CHANNEL: Final = GLOBAL + "ch:lost"
-"""Names leases that their workers have lost to somebody else."""
+"""Names leases that their workers have lost to another one."""
 FORGOTTEN_CHANNEL: Final = GLOBAL + "ch:forgotten"
 """Names claims that wait and have lost their record, on a single server."""
 

@@ -1,7 +1,7 @@
 """Opening a store: ask every primary what it is, refuse what cannot keep executions, and agree on what the store is.
 
 The order matters: nothing is written before every primary has been looked at, and what is written first can never
-change. What is refused, and how it is found out, is `gates`' and `durability`'s business.
+change. The checks are in `server_check` and `durability`.
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ _QUESTIONS: Final[tuple[Command, ...]] = (
 
 
 class Target(msgspec.Struct, frozen=True):
-    """What a URL asks for."""
+    """A parsed URL."""
 
     address: Address
     durability: Durability | None
-    """What acknowledgements must promise at least; None: whatever the servers are set to."""
+    """The least durability of acknowledgements; None: the servers' settings count."""
 
 
 class Found(msgspec.Struct, frozen=True, kw_only=True):
-    """What the servers are."""
+    """The servers' version and durability."""
 
     version: str
     """The oldest."""
@@ -90,12 +90,12 @@ async def inspect(client: Client, asked: Durability | None) -> Found:
             _LOG.warning(
                 "store_vulnerable",
                 server=found.address,
-                version=_shown(found),
+                version=_version_text(found),
                 message="this Valkey lacks the fix for CVE-2025-49844 and can be reached from other machines: upgrade "
                 "to 8.0.6, 8.1.4 or newer",
             )
     oldest = min(servers, key=lambda server: server.version)
-    return Found(version=_shown(oldest), promise=promise)
+    return Found(version=_version_text(oldest), promise=promise)
 
 
 async def read_time(client: Client) -> int:
@@ -137,7 +137,7 @@ def _text(value: Any) -> str:
     return value.decode("utf-8", "replace") if isinstance(value, bytes) else str(value)
 
 
-def _shown(server: Server) -> str:
+def _version_text(server: Server) -> str:
     return ".".join(map(str, server.version))
 
 

@@ -40,8 +40,8 @@ class ValkeyOverviews:
     def __init__(self, store: Store, decided: Decided) -> None:
         self._store = store
         self._decided = decided
-        self._failed: Final = Recent(self._read_failed, kept_s=FAILURES_KEPT_S)
-        self._tagged: Final = Recent(self._read_tagged)
+        self._failed: Final = Recent(self._read_failures, kept_s=FAILURES_KEPT_S)
+        self._tagged: Final = Recent(self._read_runs_with_tags)
 
     async def history(self, command: ExecutionHistory) -> ExecutionsOverTime:
         """Count the runs that ended since an instant."""
@@ -63,7 +63,7 @@ class ValkeyOverviews:
         found, is_whole = await self._tagged(list_of(command))
         return tag_rules.found_among(found, command, is_whole=is_whole)
 
-    async def _read_failed(self, wanted: ExecutionList) -> tuple[list[Ended], int]:
+    async def _read_failures(self, wanted: ExecutionList) -> tuple[list[Ended], int]:
         """Return the runs that failed or ran out of time, and from when on these are all."""
         found: list[Ended] = []
         async for info in listed(self._decided, wanted):
@@ -77,7 +77,7 @@ class ValkeyOverviews:
                 )
         return found, 0
 
-    async def _read_tagged(self, wanted: ExecutionList) -> tuple[list[ExecutionInfo], bool]:
+    async def _read_runs_with_tags(self, wanted: ExecutionList) -> tuple[list[ExecutionInfo], bool]:
         """Return the latest runs that have tags, and whether these are all."""
         found = [info async for info in listed(self._decided, wanted)]
         return [info for info in found if info is not None and info.tags], None not in found

@@ -96,7 +96,7 @@ async def restore(
         client = await opened(target.address)
         await opening.inspect(client, target.durability)
         if await _has_meta(client):
-            raise _occupied(target.address)
+            raise _store_exists_error(target.address)
         sources: list[Client] = []
         for copy in copies:
             address = parse_url(copy)
@@ -153,10 +153,10 @@ async def _copy(source: Client, target: Client, names: Sequence[bytes], *, repla
     for slot, commands in by_slot.items():
         for reply in await target.execute(slot, commands, repeatable=replace, timeout_s=TIMEOUT_S):
             if isinstance(reply, ServerError):
-                raise _refused(reply)
+                raise _restore_error(reply)
 
 
-def _refused(error: ServerError) -> Exception:
+def _restore_error(error: ServerError) -> Exception:
     if error.code == "BUSYKEY":
         return Misuse(
             "something opened the store while it was restored",
@@ -170,7 +170,7 @@ def _refused(error: ServerError) -> Exception:
     return failed(error)
 
 
-def _occupied(address: Address) -> Misuse:
+def _store_exists_error(address: Address) -> Misuse:
     return Misuse(
         f"there is a store already at {address.public_url}, and nothing is replaced",
         next="restore into an empty server. If nothing in this store is wanted, stop every server and worker that uses "

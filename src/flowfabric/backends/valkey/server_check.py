@@ -1,4 +1,4 @@
-"""What a store must be before it is opened, and what it is when it is opened first.
+"""Requirements on a store's servers, and the layout that its first process writes.
 
 Every primary must be Valkey 7.2 or newer with `maxmemory-policy noeviction`. The first process writes what can never
 change (layout, partition counts) in one atomic step; everybody later compares. Nothing is written to a server that is
@@ -31,7 +31,7 @@ Version = tuple[int, int, int]
 
 
 class Server(msgspec.Struct, frozen=True, kw_only=True):
-    """What one server says about itself."""
+    """One server's product and version."""
 
     address: str
     product: str
@@ -41,7 +41,7 @@ class Server(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Layout(msgspec.Struct, frozen=True, kw_only=True):
-    """What was decided when the store was made."""
+    """The settings that were fixed when the store was made."""
 
     layout: int
     flow: int
@@ -142,7 +142,7 @@ def check_eviction(address: str, policy: str | None) -> None:
         )
 
 
-# What a store is --------------------------------------------------------------------------------------------------
+# Layouts ----------------------------------------------------------------------------------------------------------
 
 
 def first_layout(partitions: PartitionCounts | None, now_ms: int) -> bytes:

@@ -80,7 +80,7 @@ class Store:
             self.layout = await upgrading.complete(self.calls, self.partitions, self.layout, self.url)
         self.client.on_topology_change(lambda: self.spawn(self._settle()) and None)
         await self.client.subscriber().add(
-            keys.CATALOG_CHANNEL.encode(), keys.GLOBAL_SLOT, self._catalog_changed
+            keys.CATALOG_CHANNEL.encode(), keys.GLOBAL_SLOT, self._on_catalog_message
         )
         await self.catalog.load()
         self.spawn(self.catalog.keep_fresh())
@@ -94,7 +94,7 @@ class Store:
         await self.catalog.close()
         await self.loader.close()
 
-    def _catalog_changed(self, message: bytes) -> None:
+    def _on_catalog_message(self, message: bytes) -> None:
         if message:
             self.catalog.hear(message)
         else:

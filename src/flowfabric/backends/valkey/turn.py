@@ -1,4 +1,4 @@
-"""What callers hand in during one turn of the event loop is dealt with together: one call for many of them.
+"""Gathering the requests of one turn of the event loop, so that many share a call.
 
 Nothing waits for company. What must stay true: a caller that is cancelled takes nobody with it.
 """
@@ -24,7 +24,7 @@ class Turns(Generic[Entry]):
         self.spawn: Final = Background().spawn
 
     def add(self, entry: Entry) -> None:
-        """Have an entry dealt with, together with what else comes in this turn."""
+        """Have an entry dealt with, together with the others of this turn."""
         if not self._turn:
             asyncio.get_running_loop().call_soon(self._start)
         self._turn.append(entry)
@@ -35,7 +35,7 @@ class Turns(Generic[Entry]):
 
 
 def tell(answers: Iterable[asyncio.Future[Any]], error: BaseException) -> None:
-    """Tell everybody who still waits for an answer that there is none, each with an error of its own."""
+    """Fail the answers that are still open, each with an error of its own."""
     for answer in answers:
         if not answer.done():
             answer.set_exception(

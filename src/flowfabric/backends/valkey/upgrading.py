@@ -1,7 +1,7 @@
 """Bringing a store of an older layout up to date, when no process of an older version has it open.
 
-The layout is raised first, which keeps older versions out; until the lists are complete it says so, and whoever opens
-the store goes on with them. Each step may be repeated, also by several processes at once.
+The layout is raised first, which keeps older versions out; until the lists are complete it says so, and the next
+process to open the store goes on with them. Each step may be repeated, also by several processes at once.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ KEYS_AT_ONCE: Final = 64
 PATIENCE_S: Final = 2.0
 OPENING_S: Final = 2.0
 _LIVE_MS: Final = int(2.5 * REGISTER_EVERY_S * 1_000)
-"""Who has the store open says so at least this often."""
+"""A process with the store open registers at least this often."""
 
 
 async def begin(client: Client, url: str, layout: Layout, now_ms: int) -> Layout:
@@ -45,13 +45,13 @@ async def begin(client: Client, url: str, layout: Layout, now_ms: int) -> Layout
 
 
 async def complete(calls: Calls, partitions: Partitions, layout: Layout, url: str) -> Layout:
-    """Fill the lists of a store whose layout was raised. Raises: as `begin`, when somebody opened it at that moment."""
+    """Fill the lists after the layout was raised. Raises: as `begin`, when an older process opens it meanwhile."""
     every = partitions.all
     for start in range(0, len(every), PARTITIONS_AT_ONCE):
         await asyncio.gather(*(_enlist(calls, each) for each in every[start : start + PARTITIONS_AT_ONCE]))
     _, named_ms = await _look(calls.client)
     if any(at_ms > (layout.upgrading_since_ms or 0) for at_ms in named_ms):
-        await asyncio.sleep(OPENING_S)  # sleeps: until who has said that it opens the store listens, too
+        await asyncio.sleep(OPENING_S)  # sleeps: until a process that has just registered listens, too
     await _check_alone(calls.client, url, await calls.now_ms())
     completed = msgspec.structs.replace(layout, upgrading_since_ms=None)
     await _write(calls.client, completed)
@@ -84,20 +84,20 @@ async def _check_alone(client: Client, url: str, now_ms: int) -> None:
     deadline = time.monotonic() + PATIENCE_S
     while True:
         is_heard, named_ms = await _look(client)
-        # Somebody may listen who uses another database of the server.
+        # A listener may use another database of the server.
         if not is_heard or all(at_ms < now_ms - _LIVE_MS for at_ms in named_ms):
             return
         if time.monotonic() > deadline:
-            named = ", ".join(await _connected(client)) or "something"
+            named = ", ".join(await _name_clients(client)) or "something"
             raise Misuse(
                 f"{url} was written by an older FlowFabric, and {named} still has it open: stop every server, worker "
                 "and `flowfabric dev` that uses it, then start this one again"
             )
-        await asyncio.sleep(0.05)  # sleeps: until the server has noticed who has gone
+        await asyncio.sleep(0.05)  # sleeps: until the server has noticed closed connections
 
 
 async def _look(client: Client) -> tuple[bool, list[int]]:
-    """Say whether somebody listens who knows older layouts only, and when such processes were last there."""
+    """Say whether processes of older layouts listen, and when such processes last registered."""
     listening, libraries = await client.execute(
         keys.GLOBAL_SLOT,
         [("PUBSUB", "SHARDNUMSUB", *keys.OLDER_CATALOG_CHANNELS), ("HGETALL", keys.LIBRARIES)],
@@ -111,7 +111,7 @@ async def _look(client: Client) -> tuple[bool, list[int]]:
     return not isinstance(listening, list) or any(listening[1::2]), named_ms
 
 
-async def _connected(client: Client) -> list[str]:
+async def _name_clients(client: Client) -> list[str]:
     """Name what else of ours is connected, if the server tells."""
     (listed,) = await client.execute(keys.GLOBAL_SLOT, [("CLIENT", "LIST")], repeatable=True)
     if not isinstance(listed, bytes):

@@ -1,4 +1,4 @@
-"""Being told of what other processes do to executions and timers.
+"""Notifications of changes that other processes make to runs and timers.
 
 The channel of an execution is subscribed to while a call waits for it. Everything here only wakes; `wakeups` decides
 which calls look, and they find out. How claims are woken is in `claim_bells` and `claim_anywhere`.
@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 
 class Wakes:
-    """What wakes those who wait for executions and timers in this process. `start` it."""
+    """Wakes this process's waiters for runs and timers. `start` it."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -35,24 +35,20 @@ class Wakes:
 
     async def start(self) -> None:
         """Subscribe to what concerns timers and workers."""
-        await self._store.client.subscriber().add(
-            keys.DUE_CHANNEL.encode(), keys.GLOBAL_SLOT, self._due_heard
-        )
+        await self._store.client.subscriber().add(keys.DUE_CHANNEL.encode(), keys.GLOBAL_SLOT, self._on_due)
 
-        await self._store.client.subscriber().add(
-            keys.LOST_CHANNEL.encode(), keys.GLOBAL_SLOT, self._lost_heard
-        )
+        await self._store.client.subscriber().add(keys.LOST_CHANNEL.encode(), keys.GLOBAL_SLOT, self._on_lost)
 
     async def tell_lost(self, lost: LostLease) -> None:
         """Tell a worker that it has lost a lease: all processes hear of it."""
         message = ("SPUBLISH", keys.LOST_CHANNEL, lost.encode())
         await self._store.client.execute(keys.GLOBAL_SLOT, [message], repeatable=True)
 
-    def _lost_heard(self, message: bytes) -> None:
+    def _on_lost(self, message: bytes) -> None:
         if (lost := decode(message)) is not None:
             deliver(self._wakeups.lost_leases.hear(lost))
 
-    def _due_heard(self, message: bytes) -> None:
+    def _on_due(self, message: bytes) -> None:
         """Wake timers; without a message some may have been missed."""
         deliver(self._wakeups.wake_timers(int(message) if message else 0))
 
@@ -78,14 +74,14 @@ class Wakes:
         execution_id: ExecutionId,
         wait_ms: int,
     ) -> T:
-        """Do the same for who has looked before: hear of changes first."""
-        async with self._watching(execution_id):
+        """Do the same for a caller that has just looked: subscribe first."""
+        async with self._watch(execution_id):
             return await waiting.wait_for(
                 look, is_enough, wakeups=self._wakeups, execution_id=execution_id, wait_ms=wait_ms
             )
 
     @asynccontextmanager
-    async def _watching(self, execution_id: ExecutionId) -> AsyncGenerator[None]:
+    async def _watch(self, execution_id: ExecutionId) -> AsyncGenerator[None]:
         """Have this process's watchers of an execution woken whenever it changes, wherever that happens."""
         uuid = execution_uuid(execution_id)
         watch = self._watched.get(uuid)
@@ -114,13 +110,12 @@ class _Watch:
         self._channel = partition.channel(uuid).encode()
         self._uuid = uuid
         self._wakeups = wakeups
-        self._adding = asyncio.create_task(subscriber.add(self._channel, partition.slot, self._changed))
+        self._adding = asyncio.create_task(subscriber.add(self._channel, partition.slot, self._on_change))
 
     async def begin(self) -> None:
         """Return when every change from now on is heard of.
 
-        Should the store not confirm that, whoever waits looks by itself every few seconds, and is told then that
-        nobody is there.
+        Should the store not confirm that, the waiter looks every few seconds, and learns then that the store is away.
         """
         with contextlib.suppress(Unavailable):
             await asyncio.shield(self._adding)
@@ -128,9 +123,9 @@ class _Watch:
     async def end(self) -> None:
         """Stop listening."""
         # At once: a caller that is cancelled twice does not come back from waiting.
-        self._subscriber.remove(self._channel, self._changed)
+        self._subscriber.remove(self._channel, self._on_change)
         self._adding.cancel()
         await asyncio.gather(self._adding, return_exceptions=True)
 
-    def _changed(self, _: bytes) -> None:
+    def _on_change(self, _: bytes) -> None:
         deliver(self._wakeups.wake_watchers((self._uuid,)))

@@ -23,7 +23,7 @@ from flowfabric.contract.errors import Misuse, OutcomeUnknown, Unavailable
 from flowfabric.deadlines import within
 
 _ELSEWHERE: Final = NOT_EXECUTED | {"UNBLOCKED"}
-"""Answers after which the same command is sent again, to whoever serves the slot by then."""
+"""Answers after which the same command is sent again, to the slot's owner at that time."""
 
 
 class BlockingConnection:
@@ -65,7 +65,7 @@ class BlockingConnection:
                 reply = await self._attempt(command, deadline)
                 if not (isinstance(reply, ServerError) and reply.code in _ELSEWHERE):
                     return reply
-                self._redirected(reply)
+                self._follow_error(reply)
                 await asyncio.sleep(max(0.0, min(backoff.next_s(), deadline - self._loop.time())))
         except BaseException as error:
             self._drop()
@@ -89,14 +89,14 @@ class BlockingConnection:
     # Private -----------------------------------------------------------------------------------------------------
 
     async def _attempt(self, command: Command, deadline: float) -> Answer:
-        connection = await self._connected(deadline)
+        connection = await self._connect(deadline)
         is_asking, self._ask = self._ask is not None, None
         data = encode([ASKING, command] if is_asking else [command])
         group = Group(data, 2 if is_asking else 1, deadline, self._loop.create_future())
         connection.send(group)
         return (await group.future)[-1]
 
-    async def _connected(self, deadline: float) -> Connection:
+    async def _connect(self, deadline: float) -> Connection:
         backoff = Backoff()
         while True:
             remaining = deadline - self._loop.time()
@@ -134,7 +134,7 @@ class BlockingConnection:
             and self._topology.is_current(endpoint, self._greeting)
         )
 
-    def _redirected(self, error: ServerError) -> None:
+    def _follow_error(self, error: ServerError) -> None:
         assert self._endpoint is not None
         self._reason = f"{self._endpoint.name} answered {error.message}"
         redirect = read_redirect(error, self._endpoint) if error.code in {"MOVED", "ASK"} else None

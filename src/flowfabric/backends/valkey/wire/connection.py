@@ -110,7 +110,7 @@ class Connection(asyncio.Protocol):
         self._check_at: float = _FOREVER
         self._check: asyncio.TimerHandle | None = None
 
-    # What callers use --------------------------------------------------------------------------------------------
+    # For callers -------------------------------------------------------------------------------------------------
 
     @property
     def is_open(self) -> bool:
@@ -158,7 +158,7 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
         self._end(self._reason)
 
-    # What the transport calls ------------------------------------------------------------------------------------
+    # For the transport -------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -188,7 +188,7 @@ class Connection(asyncio.Protocol):
             reader.feed(data)
             while (reply := gets()) is not NOTHING:
                 if type(reply) is hiredis.PushNotification:
-                    self._pushed(cast("list[Reply]", reply))
+                    self._take_push(cast("list[Reply]", reply))
                     continue
                 group = pending[0]
                 replies = group.replies
@@ -210,7 +210,7 @@ class Connection(asyncio.Protocol):
 
     # Private -----------------------------------------------------------------------------------------------------
 
-    def _pushed(self, message: list[Reply]) -> None:
+    def _take_push(self, message: list[Reply]) -> None:
         if self.on_push is not None:
             self.on_push(message)
         elif message and isinstance(message[0], bytes) and message[0].endswith(b"subscribe"):

@@ -37,7 +37,7 @@ _HOPELESS: Final = ("WRONGPASS", "NOAUTH", "NOPERM", "NOPROTO", "DENIED")
 
 
 class Greeting(msgspec.Struct, frozen=True):
-    """What a server said about itself. `run_id` changes with each start; empty when we may not read it."""
+    """A server's answer to the handshake. `run_id` changes with each start; empty when we may not read it."""
 
     mode: str
     role: str
@@ -78,7 +78,7 @@ class Dialer:
                 await connection.closed
             found = error
             if isinstance(error, OSError | ConnectionLost | UnicodeError):  # TimeoutError is an OSError
-                found = _explained(endpoint, error, is_tls=self._tls is not None)
+                found = _explain(endpoint, error, is_tls=self._tls is not None)
             if isinstance(found, Misuse) and self._was_let_in:
                 found = Unavailable(found.message)
             if found is error:
@@ -122,7 +122,7 @@ class Dialer:
             connection.send(group)
             replies = await group.future
         except ConnectionLost:
-            # Who is turned away is told why once, whatever was asked or will be, and the connection ends.
+            # A server that turns a client away sends the reason once, whatever the commands, and closes.
             said = group.replies[0] if group.replies else connection.unasked
             if isinstance(said, ServerError):
                 raise _not_welcome(connection.peer, said) from None
@@ -191,7 +191,7 @@ def _keep_alive(sock: socket.socket | None) -> None:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3)
 
 
-def _explained(endpoint: Endpoint, error: Exception, *, is_tls: bool) -> Misuse | Unavailable:
+def _explain(endpoint: Endpoint, error: Exception, *, is_tls: bool) -> Misuse | Unavailable:
     """Say what a failed attempt means and, where a person must act, what to do."""
     match error:
         case ssl.SSLCertVerificationError():

@@ -141,7 +141,7 @@ class Node:
 
     def _adopt(self, connection: Connection, greeting: Greeting) -> None:
         self.trouble = ""
-        connection.on_end = self._ended
+        connection.on_end = self._on_end
         connection.on_quiet = self._on_quiet
         self.ready.append(connection)
         known, self.run_id = self.run_id, greeting.run_id
@@ -150,7 +150,7 @@ class Node:
         if known is not None and is_other:
             self._on_restart()
 
-    def _ended(self, connection: Connection) -> None:
+    def _on_end(self, connection: Connection) -> None:
         if connection in self.ready:
             self.ready.remove(connection)
         if not connection.closed.done():

@@ -1,4 +1,4 @@
-"""What becomes of a call that did not simply succeed: routed again, waited out, or given up with the truth.
+"""Retries of a call: it is routed again, waits for a server, or fails and says whether it may have been executed.
 
 A group is sent again only when it certainly was not executed (it was never written, or its decisive command, the last
 unless said otherwise, was answered by one of NOT_EXECUTED), or when the caller said that repeating it is harmless.
@@ -140,7 +140,7 @@ class Call:
                     if not self._repeatable:
                         raise OutcomeUnknown(f"{outcome.reason}; the call had been sent")
             case ServerError():
-                await self._redirected(node, outcome)
+                await self._follow_error(node, outcome)
 
     async def _wait_for_connection(self, node: Node | None) -> None:
         if node is not None and node.ready:
@@ -156,7 +156,7 @@ class Call:
             # Connecting to a machine that is off takes long to fail, and another may have taken over by now.
             self._topology.request_refresh()
 
-    async def _redirected(self, node: Node | None, error: ServerError) -> None:
+    async def _follow_error(self, node: Node | None, error: ServerError) -> None:
         assert node is not None
         self._reason = f"{node.name} answered {error.message}"
         self._redirects += 1

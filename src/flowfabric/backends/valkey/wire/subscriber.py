@@ -28,7 +28,7 @@ PING_EVERY_S: Final = 15.0
 ACKNOWLEDGED_WITHIN_S: Final = 10.0
 
 MISSED: Final = b""
-"""What callbacks get instead of a message when some may have been missed."""
+"""Callbacks get this instead of a message when some may have been missed."""
 
 Callback = Callable[[bytes], None]
 
@@ -36,7 +36,7 @@ _GREET: Final = encode([("HELLO",)])
 
 
 class _Channel:
-    """A channel somebody listens to. `line` is where it is (to be) subscribed; `is_sent` whether it was asked for."""
+    """A channel with listeners. `line` is where it is (to be) subscribed; `is_sent` whether it was asked for."""
 
     __slots__ = ("callbacks", "is_live", "is_sent", "line", "name", "slot", "waiters", "was_live")
 
@@ -134,7 +134,7 @@ class Subscriber:
         for line in lines:
             await line.close()
 
-    # What lines tell ---------------------------------------------------------------------------------------------
+    # Events of lines ---------------------------------------------------------------------------------------------
 
     def on_line_ended(self, line: _Line) -> None:
         """Forget a line that has nothing left to do."""
@@ -152,7 +152,7 @@ class Subscriber:
         channel.was_live = True
 
     def on_message(self, name: bytes, payload: bytes) -> None:
-        """Hand a message to everybody who listens."""
+        """Hand a message to every listener."""
         channel = self._channels.get(name)
         if channel is not None and channel.callbacks:
             self._deliver(channel, payload)
@@ -165,7 +165,7 @@ class Subscriber:
             self._place(channel)
 
     def on_refused(self, channel: _Channel, error: ServerError, answered: Endpoint, pause_s: float) -> None:
-        """Follow a redirection, try again later, or tell those who wait that it will not work."""
+        """Follow a redirection, try again later, or fail the waiting callers."""
         if self._channels.get(channel.name) is not channel:
             return
         redirect = read_redirect(error, answered) if error.code == "MOVED" else None
@@ -200,7 +200,7 @@ class Subscriber:
         return self._topology.is_current(endpoint, greeting)
 
     def on_lost(self, channels: list[_Channel]) -> None:
-        """Place channels whose connection died, or could not be opened, at whoever serves them now."""
+        """Place channels whose connection died, or could not be opened, at their present owners."""
         self._topology.request_refresh()
         for channel in channels:
             if self._channels.get(channel.name) is channel:
@@ -313,7 +313,7 @@ class _Line:
 
     async def _serve(self, connection: Connection) -> None:
         self._connection = connection
-        connection.on_push = self._pushed
+        connection.on_push = self._take_push
         connection.on_end = lambda _: self._work.set()
         try:
             while connection.is_open and self.channels:
@@ -376,7 +376,7 @@ class _Line:
         group.future.add_done_callback(answered)
         connection.send(group)
 
-    def _pushed(self, message: list[Reply]) -> None:
+    def _take_push(self, message: list[Reply]) -> None:
         if len(message) < 3:
             return
         kind, name, payload = message[0], message[1], message[2]

@@ -1,7 +1,7 @@
 """Which server serves which slot, kept up to date, and the connections to all of them.
 
 One server is a cluster whose only node has every slot and never changes. For a cluster one task refreshes the view:
-when somebody found it wrong (MOVED, a dead connection, a primary that became a replica), at most every
+when a call found it wrong (MOVED, a dead connection, a primary that became a replica), at most every
 REFRESH_PAUSE_S, and every REFRESH_EVERY_S anyway. A MOVED answer corrects its own slot at once.
 """
 
@@ -167,7 +167,7 @@ class Topology:
             connections_max=self._connections_per_node,
             news=self.news,
             on_lost=self.request_refresh,
-            on_restart=self._changed,
+            on_restart=self._announce_change,
             on_quiet=self.request_refresh,
             first=first,
         )
@@ -189,9 +189,9 @@ class Topology:
             self._retired.append(node)
         self._retired = [node for node in self._retired if not node.is_gone]
         if before and set(self._primaries) - before:
-            self._changed()
+            self._announce_change()
 
-    def _changed(self) -> None:
+    def _announce_change(self) -> None:
         for callback in tuple(self.on_change):
             callback()
 
@@ -213,7 +213,7 @@ class Topology:
         """Ask nodes, those we are connected to first, until one describes the cluster."""
         connected = [node for node in self._nodes.values() if node.ready]
         random.shuffle(connected)
-        # Who was given a slot just now knows; others may take a second to hear of it, and would send us back.
+        # The new owner of a slot knows; others may take a second to hear of it, and would send us back.
         connected.sort(key=lambda node: node is not self._informed)
         self._informed = None
         for node in connected:
