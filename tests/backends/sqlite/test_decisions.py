@@ -31,7 +31,7 @@ async def test_a_decision_is_made_again_when_another_one_breaks(tmp_path: Path) 
         raise ZeroDivisionError(view)
 
     try:
-        together = Decided(backend.ledger).together
+        together = Decided(backend.ledger, backend).together
         await together([created.execution_id], write)
         calls = (together([created.execution_id], rule) for rule in (read, broken, read))
         first, error, last = await asyncio.gather(*calls, return_exceptions=True)

@@ -201,7 +201,6 @@ class Versions:
         workers = await all_workers(self._decided.stores["worker"].list, namespace) if is_needed else ()
         is_recovering = False
         if not all(worker.alive for worker in workers):
-            assert self._decided.home is not None, "it belongs to a backend"
             is_recovering = rules.is_recovering(workers, version, await self._decided.home.now_ms())
         fleet = rules.fleet_of(workers, retired, counts_lapsed=is_recovering)
         if len(self._readings) >= REMEMBERED_MAX:
@@ -265,7 +264,6 @@ async def _read_retired(decided: Decided, namespace: Namespace) -> tuple[str, ..
 
 def _keeper(decided: Decided, namespace: Namespace) -> ExecutionId:
     """Name the hidden run that keeps a namespace's retired versions. No namespace has a space in its name."""
-    assert decided.home is not None, "it belongs to a backend"
     return book_id(book_of(f"versions of {namespace}"), decided.home.partitions)
 
 

@@ -264,7 +264,6 @@ class SharedBook:
             follows = partial(self._loading.follows, is_remembered=is_remembered)
             return Asked(execution_id, None, decide, wants=tuple(wants), keeps=keeps, follows=follows)
 
-        assert self._decided.home is not None, "it belongs to a backend"
         execution_id = book_id(self._name, self._decided.home.partitions)
         try:
             return await self._decided.answer(asked())
