@@ -81,7 +81,6 @@ class Versions:
         return look(command) if version is None else self._claim(look, command, version)
 
     async def _claim(self, look: Look, command: LeaseClaim, version: str) -> LeasesClaimed:
-        command.check()
         asking = self._claim_ids.ask(command)
         until = time.monotonic() + command.wait_ms / 1_000
         passes = 0
@@ -213,7 +212,6 @@ class Versions:
 
 async def list_versions(decided: Decided, command: VersionList) -> VersionPage:
     """Count live workers, and one page of unfinished runs."""
-    command.check()
     page = await decided.stores["execution"].list(
         ExecutionList(namespace=command.namespace, states=LIVE, cursor=command.cursor, limit=command.limit)
     )
@@ -240,7 +238,6 @@ async def list_versions(decided: Decided, command: VersionList) -> VersionPage:
 
 async def retire_version(decided: Decided, command: VersionRetire) -> VersionsRetired:
     """Retire a version, or bring it back."""
-    command.check()
     keeper = _keeper(decided, command.namespace)
     await create_hidden(
         decided, keeper, Namespace("flowfabric/versions"), BOOK_LANE, Kind("flowfabric/versions")

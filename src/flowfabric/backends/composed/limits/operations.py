@@ -72,7 +72,6 @@ def _creating(concept: LimitConcept, rule: Callable[[Book, Any], Any]) -> Operat
     """Return the operation that defines a limit; it holds in this process at once."""
 
     async def create(decided: Engine, command: Any) -> Any:
-        command.check()
         admission = decided.admissions.of(command.namespace)
         wants = _wants(concept, getattr(command, f"{concept}_id"))
         created = await admission.book.decide(lambda book: rule(book, command), wants)
@@ -86,7 +85,6 @@ def _deleting(concept: LimitConcept, reply: Callable[..., Any]) -> Operate:
     """Return the operation that removes a limit."""
 
     async def delete(decided: Engine, command: Any) -> Any:
-        command.check()
         name = getattr(command, f"{concept}_id")
         admission = decided.admissions.of(command.namespace)
         wants = (*_EVERYTHING, INDEX_KEY)
@@ -105,7 +103,6 @@ def _on_existing(rule: Callable[[Book, Any], Any]) -> Operate:
     """Return an operation that reads or changes an existing limit."""
 
     async def decide(decided: Engine, command: Any) -> Any:
-        command.check()
         await decided.admissions.settled()
         return await _decide(decided, command, lambda book: rule(book, command), *_EVERYTHING)
 
@@ -131,7 +128,6 @@ def _listing(rule: Callable[[Book], Any], page: Callable[[Any], Any]) -> Operate
     """Return the operation that lists the limits of a namespace."""
 
     async def read(decided: Engine, command: Any) -> Any:
-        command.check()
         await decided.admissions.settled()
         shared = decided.admissions.of(command.namespace).book
         try:
@@ -178,7 +174,6 @@ async def _fenced(
 
 async def back_off(decided: Engine, command: QuotaBackOff) -> QuotasBackedOff:
     """Close the quotas of a running task for a while."""
-    command.check()
     book, _ = await _fenced(decided, command)
 
     def rule(book: Book) -> QuotasBackedOff:
@@ -191,7 +186,6 @@ async def back_off(decided: Engine, command: QuotaBackOff) -> QuotasBackedOff:
 
 async def report_usage(decided: Engine, command: BudgetReportUsage) -> UsageApplied | HardBreach:
     """Report usage that belongs to no lease."""
-    command.check()
     key = key_of("budget", command.budget_id)
     wants = [*_wants("budget", command.budget_id)]
     if command.value is not None:
@@ -205,13 +199,11 @@ async def report_usage(decided: Engine, command: BudgetReportUsage) -> UsageAppl
 
 async def spend(decided: Engine, command: BudgetSpend) -> UsageApplied | HardBreach:
     """Report the usage of a running task."""
-    command.check()
     return await _of_holder(decided, command, lambda book: spending.spend(book, command))
 
 
 async def reserve(decided: Engine, command: BudgetReserve) -> UsageApplied | HardBreach:
     """Reserve more for a running task."""
-    command.check()
     return await _of_holder(decided, command, lambda book: spending.reserve(book, command))
 
 
