@@ -36,6 +36,7 @@ from flowfabric.contract.ids import (
     WorkerInstance,
 )
 from flowfabric.contract.lane import LaneList, LaneSetState
+from flowfabric.contract.paging import pages
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.policies import KindDefaults
 from flowfabric.contract.states import LaneState, LifecyclePhase
@@ -187,11 +188,9 @@ class Copying:
         runs, written = await self._pass()
         changed = written
         for _ in range(PASSES_MAX - 1):
-            if changed == 0 and written == 0:
-                break
-            runs, changed = await self._pass()
             if changed == 0:
                 break
+            runs, changed = await self._pass()
         return CopyReport(runs=runs, written=written, changed=changed)
 
     async def _check_fit(self, runs: Sequence[ExecutionId]) -> None:
@@ -405,15 +404,10 @@ async def copy_store(
 
 
 async def _copy_lanes(original: Backend, copy: Backend) -> None:
-    cursor: str | None = None
-    while True:
-        page = await original.lane.list(LaneList(cursor=cursor))
+    async for page in pages(original.lane.list, LaneList()):
         for lane in page.lanes:
             if lane.changed_at_ms != lane.created_at_ms or lane.state is not LaneState.ACTIVE:
                 await copy.lane.set_state(LaneSetState(lane=lane.lane, state=lane.state))
-        cursor = page.next_cursor
-        if cursor is None:
-            return
 
 
 async def _copy_task(original: WorkerStore, copy: WorkerStore, namespace: Namespace, kind: Kind) -> None:
