@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Iterable, Sequence
+from typing import TypeVar
 
 from flowfabric.contract.errors import FlowFabricError, OutcomeUnknown
 from flowfabric.contract.execution import (
@@ -13,6 +14,7 @@ from flowfabric.contract.execution import (
     ItemRefused,
 )
 
+Reply = TypeVar("Reply")
 Created = ExecutionCreated | ExecutionDuplicate
 Outcome = Created | FlowFabricError
 
@@ -32,14 +34,15 @@ async def create_chunks(chunks: Iterable[Awaitable[Sequence[Outcome]]]) -> Execu
         else:
             outcomes += found
     if not failures:
-        return ExecutionsCreated(results=tuple(map(_result_of, outcomes)))
+        return ExecutionsCreated(results=tuple(map(item_of, outcomes)))
     if not any(isinstance(each, Created | OutcomeUnknown) for each in (*failures, *outcomes)):
         raise failures[0]
     message = f"part of the batch was created, then: {failures[0].message}; repeat the batch"
     raise OutcomeUnknown(message) from failures[0]
 
 
-def _result_of(found: Outcome) -> Created | ItemRefused:
+def item_of(found: Reply | FlowFabricError) -> Reply | ItemRefused:
+    """Return the outcome of one command as an item of a batch's reply."""
     if not isinstance(found, FlowFabricError):
         return found
     return ItemRefused(
