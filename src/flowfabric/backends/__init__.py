@@ -13,7 +13,7 @@ from flowfabric.backends.clock import Clock, ManualClock, SystemClock
 from flowfabric.backends.forked import keep_from_forks
 from flowfabric.backends.inside import Inside
 from flowfabric.backends.migrations import Kept, MigrationReport
-from flowfabric.backends.urls import POSTGRES, VALKEY, kind_of, public_url
+from flowfabric.backends.urls import POSTGRES, SCHEMES, VALKEY, kind_of, public_url
 from flowfabric.contract import limits
 from flowfabric.contract.backend import Backend, BackupReport, CopyReport
 from flowfabric.contract.errors import Misuse
@@ -73,7 +73,7 @@ async def connect(
     if retention_ms is None:
         retention_ms = _retention_wanted()
     scheme = url.partition(":")[0]
-    match scheme:
+    match SCHEMES.get(scheme):
         case "sqlite":
             from flowfabric.backends.sqlite.backend import open_backend
 
@@ -82,13 +82,13 @@ async def connect(
                     url, clock=clock or SystemClock(), partitions=partitions, retention_ms=retention_ms
                 )
             )
-        case "valkey" | "valkeys" | "valkey+cluster" | "valkeys+cluster" | "valkey+unix":
+        case "valkey":
             with _driver_of(VALKEY):
                 from flowfabric.backends.valkey.backend import open_backend as open_valkey
             return keep_from_forks(
                 await open_valkey(url, clock=clock, partitions=partitions, retention_ms=retention_ms)
             )
-        case "postgresql" | "postgres":
+        case "postgres":
             with _driver_of(POSTGRES):
                 from flowfabric.backends.postgres.backend import open_backend as open_postgres
             return keep_from_forks(

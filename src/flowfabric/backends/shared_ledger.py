@@ -23,12 +23,12 @@ import msgspec
 from flowfabric.backends.background import CLOSED
 from flowfabric.backends.clock import Clock
 from flowfabric.backends.deciding import Asked
-from flowfabric.backends.fairness import stand_in_line
 from flowfabric.backends.pending_changes import Change, Committed, Draft, Found
 from flowfabric.contract.documents import Wanted
 from flowfabric.contract.errors import OutcomeUnknown, Unavailable, own_copy
-from flowfabric.contract.fairness import Placing
+from flowfabric.contract.fairness import Placing, placing
 from flowfabric.contract.ids import AttemptId, ExecutionId
+from flowfabric.rules import fairness
 from flowfabric.rules.decision import Decision
 
 TOGETHER_MAX: Final = 64
@@ -204,7 +204,7 @@ class SharedLedger:
         """Commit the decisions, and remember the run for its next operation."""
         at_ms = self._now_ms()
         changes = tuple(draft.changes.values())
-        await stand_in_line(records.ask_places, changes)
+        await _take_places(records, changes)
         for execution_id, change in draft.changes.items():
             if change.after is not None and self._left.get(execution_id) is not None:
                 del self._left[execution_id]
@@ -227,6 +227,30 @@ class SharedLedger:
 
     def _now_ms(self) -> int:
         return self._clock.now_ms() if self._clock is not None else time.monotonic_ns() // 1_000_000
+
+
+async def _take_places(records: Records, changes: Sequence[Change]) -> None:
+    """Take places in line for the runs with a fairness key that become eligible by these changes.
+
+    A refused commit has spent its places: the next runs of their keys stand a step further back.
+    """
+    wanted: list[Placing] = []
+    standing: list[tuple[int, Change]] = []
+    for change in changes:
+        before, after = change.before, change.after
+        if after is None or before.definition.fairness_key is None:
+            continue
+        if fairness.gives_back(before.record, after):
+            wanted.append(placing(before.definition, before.record.priority, -1))
+        if fairness.takes_place(before.record, after):
+            standing.append((len(wanted), change))
+            wanted.append(placing(before.definition, after.priority, 1))
+    if not wanted:
+        return
+    places = await records.ask_places(wanted)
+    for at, change in standing:
+        assert change.after is not None, "it is about to be written"
+        change.after = msgspec.structs.replace(change.after, eligible_since_ms=places[at])
 
 
 def _fail(callers: Iterable[_Caller], error: Exception) -> None:

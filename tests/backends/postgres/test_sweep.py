@@ -8,7 +8,7 @@ import asyncpg
 import pytest
 
 from flowfabric.backends.clock import ManualClock
-from flowfabric.backends.postgres import sweep
+from flowfabric.backends.postgres import timers
 from flowfabric.contract.backend import Backend
 from flowfabric.contract.execution import ExecutionCancel
 from flowfabric.contract.ids import ExecutionId
@@ -45,8 +45,8 @@ async def test_many_keys_are_forgotten_step_by_step(
     place: str, node: Node, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """However many keys are over, one sweep takes a bounded number of bounded steps, and the next ones the rest."""
-    monkeypatch.setattr(sweep, "STEP", 10)
-    monkeypatch.setattr(sweep, "STEPS_MAX", 3)
+    monkeypatch.setattr(timers, "KEYS_STEP", 10)
+    monkeypatch.setattr(timers, "SWEEP_STEPS_MAX", 3)
     async with opened(place, clock=clock) as (store,):
         await asyncio.gather(*(ended(store, f"key-{number}") for number in range(45)))
         clock.advance(2 * DAY_MS)

@@ -13,9 +13,9 @@ import time
 from typing import Final
 
 from flowfabric.backends.postgres.store import Store
-from flowfabric.backends.postgres.sweep import Sweep
 from flowfabric.backends.postgres.wakes import Wakes
 from flowfabric.backends.waiting import wait_until_due
+from flowfabric.contract import limits
 from flowfabric.contract.backend import Due, DueBatch, DueKind
 from flowfabric.contract.ids import ExecutionId, Namespace, WorkerInstance
 
@@ -28,6 +28,9 @@ OVERDUE_MS: Final = 2_000
 """After how long what is due is everybody's."""
 SHARES: Final = 4
 """Over how many times a batch the engines that do not lead are spread."""
+KEYS_STEP: Final = 500
+CHANGES_STEP: Final = 10_000
+SWEEP_STEPS_MAX: Final = 20
 _LEAD: Final = "timers"
 _MARGIN_S: Final = 0.01
 
@@ -40,7 +43,6 @@ class PostgresTimers:
         self._calls = store.calls
         self._wakeups = store.wakeups
         self._wakes = wakes
-        self._sweep = Sweep(store)
         self._sql: Final = store.sql(QUERIES)
         self._ahead_ms = 0.0
         """The store's time minus this process's monotonic one."""
@@ -102,8 +104,21 @@ class PostgresTimers:
                     return
 
     async def sweep(self) -> int:
-        """Forget idempotency keys whose time is over, a bounded step at a time."""
-        return await self._sweep.run()
+        """Forget expired idempotency keys and old changes in bounded steps; return how many keys.
+
+        0: there are none, or another process is at it. Autovacuum gives the space back.
+        """
+        forgotten = 0
+        for _ in range(SWEEP_STEPS_MAX):
+            ((step,),) = await self._calls.change(self._sql["forget"], KEYS_STEP)
+            forgotten += step
+            if step < KEYS_STEP:
+                break
+        for _ in range(SWEEP_STEPS_MAX):
+            (step,) = await self._calls.call("change_trim", limits.CHANGES_KEPT, CHANGES_STEP)
+            if step < CHANGES_STEP:
+                break
+        return forgotten
 
     async def _is_earlier(self, until_ms: int | None) -> bool:
         """Say whether something is due earlier than what is waited for."""
