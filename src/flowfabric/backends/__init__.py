@@ -71,7 +71,7 @@ async def connect(
     damaged, Unavailable when it cannot be reached. In none of these cases anything was changed.
     """
     if retention_ms is None:
-        retention_ms = _retention_wanted()
+        retention_ms = _retention_from_environment()
     scheme = url.partition(":")[0]
     match SCHEMES.get(scheme):
         case "sqlite":
@@ -102,7 +102,7 @@ async def connect(
             )
 
 
-def _retention_wanted() -> int | None:
+def _retention_from_environment() -> int | None:
     text = os.environ.get(RETENTION_VARIABLE, "").strip()
     if not text:
         return None
@@ -166,7 +166,7 @@ async def is_older(url: str) -> bool:
 
 
 async def look_at_older(url: str) -> Kept | None:
-    """Return what an earlier version made, so that opening it would upgrade it; else None. Nothing is written.
+    """Describe a store of an earlier version, which opening would upgrade; else None. Nothing is written.
 
     Raises: Misuse, Corrupt, Unavailable.
     """

@@ -52,7 +52,7 @@ AT_ONCE: Final = 100
 WHOLE_AT_ONCE: Final = 20
 """Runs that are read with everything beside them."""
 BYTES_AT_ONCE: Final = 8 * 1024 * 1024
-"""Of inputs or documents that are written together."""
+"""Bytes of inputs or documents that are written together."""
 PASSES_MAX: Final = 3
 KEYS_AT_ONCE: Final = 500
 RECENT_MS: Final = 2 * HOLDS_MS
@@ -65,7 +65,7 @@ _COPIER: Final = "flowfabric-copy"
 _EVERYTHING: Final = tuple((kind, None) for kind in DocumentKind)
 
 Stamp = tuple[int, int, int | None]
-"""Of a finished run: the time of its last change, the length of its history, and the end of its retention."""
+"""A finished run's time of last change, length of history, and end of retention."""
 
 
 class KeptKey(msgspec.Struct, frozen=True, kw_only=True):
@@ -131,18 +131,18 @@ class Side(NamedTuple):
         """Return a run with everything that is beside it, or its records alone; None when it is not there."""
         try:
             if documents:
-                return await self._settle(run, _reading, _EVERYTHING)
+                return await self._settle(run, _read_only, _EVERYTHING)
             return await self.loads.executions.load(run)
         except ExecutionNotFound:
             return None
 
     async def load_superseded(self, run: ExecutionId, attempt_id: AttemptId) -> AttemptRecord | None:
         """Return a superseded attempt with what it remembers of its reports."""
-        decision: Decision[Loaded] = await self.decided.ledger.settle(Asked(run, attempt_id, _reading))
+        decision: Decision[Loaded] = await self.decided.ledger.settle(Asked(run, attempt_id, _read_only))
         return decision.reply.former if decision.reply is not None else None
 
     async def write(self, run: ExecutionId, decision: Decision[Any]) -> None:
-        """Write beside a run what was copied of it; its record stays as it is, unless there is a new one."""
+        """Write copied parts beside a run; its record stays as it is, unless there is a new one."""
 
         def rule(loaded: Loaded, _: int) -> Decision[Any]:
             return replace(decision, record=decision.record or loaded.record)
@@ -175,7 +175,7 @@ class Copying:
         """Runs that changed since then are compared whole: an earlier call may have read them between two changes."""
 
     async def run(self) -> CopyReport:
-        """Copy what differs, until comparing everything finds nothing more, or the store is in use.
+        """Copy the runs that differ, until comparing everything finds nothing more, or the store is in use.
 
         Raises: Misuse when the copy has work of its own.
         """
@@ -199,7 +199,7 @@ class Copying:
             if await self._original.load(run) is None:
                 found = await self._copy.load(run)
                 if found is not None and not _has_ended(found.record):
-                    raise _used(run)
+                    raise _in_use(run)
 
     async def _pass(self) -> tuple[int, int]:
         """Compare every run, and write those that differ; return how many there are of both."""
@@ -232,7 +232,7 @@ class Copying:
         return [run for run in runs if run[-36:] not in current]
 
     async def _carry(self, chunk: Sequence[ExecutionId]) -> int:
-        """Write those of some runs that differ; return how many."""
+        """Write the runs of a chunk that differ; return how many."""
         originals = await asyncio.gather(*map(self._original.load, chunk))
         there = {each.definition.execution_id: each for each in originals if each is not None}
         # Before their runs: a later call may skip all of these.
@@ -271,7 +271,7 @@ class Copying:
         run = original.definition.execution_id
         if _plain(original.record) != _plain(copy.record):
             if copy.record.last_mutation_at_ms > original.record.last_mutation_at_ms:
-                raise _used(run)
+                raise _in_use(run)
             return True
         if _is_settled(original):
             return False
@@ -307,7 +307,7 @@ class Copying:
         return placed
 
     async def _finish(self, original: Loaded, copy: Loaded | None) -> None:
-        """Write what a run has that its copy lacks, and its record last."""
+        """Write the parts of a run that its copy lacks, and its record last."""
         run = original.definition.execution_id
         copy = copy or await self._copy.load(run, documents=True)
         if copy is None:  # retention has removed it
@@ -390,7 +390,7 @@ class Copying:
 async def copy_store(
     original: Backend, copy: Backend, progress: Callable[[int, int], None] | None = None
 ) -> CopyReport:
-    """Copy a store: its runs with all that they are to each other, queues, and what is known of tasks.
+    """Copy a store: its runs with their relations, its queues, and its published tasks.
 
     Raises: Misuse when the copy has work of its own.
     """
@@ -429,12 +429,12 @@ async def _copy_task(original: WorkerStore, copy: WorkerStore, namespace: Namesp
     await copy.mark_dead(WorkerMarkDead(worker_instance=WorkerInstance(_COPIER), namespace=namespace))
 
 
-def _reading(loaded: Loaded, _: int) -> Decision[Loaded]:
+def _read_only(loaded: Loaded, _: int) -> Decision[Loaded]:
     return Decision(reply=loaded)
 
 
 def _bare(record: ExecutionRecord) -> ExecutionRecord:
-    """Return a record without what is not written yet."""
+    """Return a record without the parts that are not written yet."""
     return replace(
         record,
         last_mutation_at_ms=UNFINISHED_MS,
@@ -444,7 +444,7 @@ def _bare(record: ExecutionRecord) -> ExecutionRecord:
 
 
 def _plain(record: ExecutionRecord) -> ExecutionRecord:
-    """Return a record without what stores remember in words of their own."""
+    """Return a record without its remembered answers, whose form differs between stores."""
     attempt = record.attempt
     return replace(record, attempt=replace(attempt, answered=()) if attempt is not None else None)
 
@@ -486,7 +486,7 @@ def _pieces(documents: Mapping[DocumentKey, bytes]) -> Iterator[dict[DocumentKey
     yield piece
 
 
-def _used(run: ExecutionId) -> Misuse:
+def _in_use(run: ExecutionId) -> Misuse:
     return Misuse(
         f"the store to copy to has work of its own: run {run} is newer there, or only there",
         next="name an empty store; what was done in this one would be lost",

@@ -224,7 +224,7 @@ def frame_of(
     )
 
 
-class _Started(msgspec.Struct):
+class _AttemptStart(msgspec.Struct):
     attempt_id: str
     attempt_index: int
     attempt_type: str
@@ -232,7 +232,7 @@ class _Started(msgspec.Struct):
 
 
 def _marker(attempt: AttemptRecord) -> Frame:
-    started = _Started(
+    started = _AttemptStart(
         attempt.attempt_id, attempt.attempt_index, attempt.attempt_type.value, attempt.worker_instance
     )
     return Frame(

@@ -1,4 +1,4 @@
-"""What the rules decide about leases on stores that many processes share: grants, and the leases of a dead worker."""
+"""Decisions about leases on stores that many processes share: grants, and the leases of a dead worker."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from flowfabric.rules import lease as rules
 from flowfabric.rules.decision import Decision
 
 ExpireHeld = Callable[[WorkerMarkDead, Sequence[ExecutionId]], Awaitable[int]]
-"""Expires those of these leases that a dead worker holds, and returns how many."""
+"""Expires the leases that a dead worker holds on these runs, and returns how many."""
 
 
 class Leasing:
@@ -85,7 +85,7 @@ class Leasing:
         )
 
     async def expire_held(self, command: WorkerMarkDead, execution_ids: Sequence[ExecutionId]) -> int:
-        """Expire those of these leases that a dead worker holds; return how many."""
+        """Expire the leases that a dead worker holds on these runs; return how many."""
         return sum(await asyncio.gather(*(self._expire_held(command, each) for each in execution_ids)))
 
     async def _expire_held(self, command: WorkerMarkDead, execution_id: ExecutionId) -> bool:

@@ -1,7 +1,7 @@
-"""Leases that their workers have lost to somebody else, told to each worker at once.
+"""Notices of lost leases, which reach their workers at once.
 
 The process that ends a lease tells all processes of the store, and each remembers it for a while: a worker may be about
-to ask. Nothing is written. What is lost on the way is found out by the next renewal.
+to ask. Nothing is written. If a notice is lost, the next renewal shows the loss.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from flowfabric.backends.wakeups import Waiter, Wake
 
 KEPT_S: Final = 20.0
-"""How long it is remembered what nobody has asked about: renewals tell by then."""
+"""How long an unread notice is kept: a renewal has shown the loss by then."""
 KEPT_MAX: Final = 10_000
 
 
@@ -47,7 +47,7 @@ def decode(message: str | bytes) -> LostLease | None:
 
 
 class LostLeases:
-    """Those that one process has heard of. Safe from any thread; waiters belong to their event loops."""
+    """The notices that one process has received. Safe from any thread; waiters belong to their event loops."""
 
     def __init__(self) -> None:
         self._lock: Final = threading.Lock()
@@ -67,7 +67,7 @@ class LostLeases:
             return [(waiter.loop, waiter.wake) for waiter in waiters]
 
     def take(self, namespace: str, worker_instance: str) -> tuple[ExecutionId, ...]:
-        """Return what a worker has lost, and forget it."""
+        """Return the runs that a worker has lost, and forget them."""
         if not self._known:
             return ()
         with self._lock:
@@ -94,6 +94,6 @@ class LostLeases:
                 self._waiting.pop((namespace, worker_instance), None)
 
     def waiters(self) -> list[Waiter]:
-        """Return everybody who waits."""
+        """Return all waiters."""
         with self._lock:
             return [waiter for waiters in self._waiting.values() for waiter in waiters]

@@ -103,8 +103,8 @@ class Draft:
             loaded = msgspec.structs.replace(loaded, former=former)
         others = {each: self._now[each] for each in asked.beside if each in self._now}
         if self._is_shared:
-            loaded = _as_wanted(loaded, asked.wants)
-            others = {each: _as_wanted(other, asked.wants) for each, other in others.items()}
+            loaded = _with_documents(loaded, asked.wants)
+            others = {each: _with_documents(other, asked.wants) for each, other in others.items()}
         if others:
             loaded = msgspec.structs.replace(loaded, others=others)
         # When the server's clock jumps back, time stands still for these executions.
@@ -119,7 +119,7 @@ class Draft:
         """Return one execution as it is once this is written, with these documents."""
         return Found(
             now_ms=self._found.now_ms,
-            loaded={execution_id: _as_wanted(self._now[execution_id], wants)},
+            loaded={execution_id: _with_documents(self._now[execution_id], wants)},
             versions={execution_id: version},
         )
 
@@ -145,7 +145,7 @@ class Draft:
         self._now[execution_id] = Loaded(change.before.definition, decision.record, documents=documents)
 
 
-def _as_wanted(loaded: Loaded, wants: Sequence[Wanted]) -> Loaded:
+def _with_documents(loaded: Loaded, wants: Sequence[Wanted]) -> Loaded:
     """Return a run with only the documents that one caller has requested."""
     if not loaded.documents:
         return loaded

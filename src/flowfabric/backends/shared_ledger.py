@@ -72,7 +72,7 @@ class Records(Protocol):
         ...
 
 
-class _Left(msgspec.Struct, frozen=True):
+class _LastState(msgspec.Struct, frozen=True):
     """A run as this process has last read or written it; the next commit checks that."""
 
     found: Found
@@ -94,7 +94,7 @@ class SharedLedger:
         self._clock = clock
         """The clock of tests."""
         self._queues: Final[dict[ExecutionId, deque[_Caller]]] = {}
-        self._left: Final[dict[ExecutionId, _Left | None]] = {}
+        self._left: Final[dict[ExecutionId, _LastState | None]] = {}
         """None: others change this one, too, so that it has to be read."""
 
     async def settle(self, asked: Asked) -> Decision[Any]:
@@ -217,10 +217,10 @@ class SharedLedger:
             version = change.version if is_read else committed.version
             if version is not None and (is_read or asked.execution_id not in self._left):
                 left = draft.left(asked.execution_id, version, asked.keeps)
-                self._remember(asked.execution_id, _Left(left, asked.keeps, at_ms))
+                self._remember(asked.execution_id, _LastState(left, asked.keeps, at_ms))
         return committed.is_done
 
-    def _remember(self, execution_id: ExecutionId, left: _Left | None) -> None:
+    def _remember(self, execution_id: ExecutionId, left: _LastState | None) -> None:
         self._left[execution_id] = left
         if len(self._left) > LEFT_MAX:
             del self._left[next(iter(self._left))]
@@ -270,7 +270,7 @@ def _wants_of(callers: Sequence[_Caller]) -> set[Wanted]:
     return {each for caller in callers for each in caller.asked.wants}
 
 
-def _does_follow(asked: Asked, left: _Left) -> bool:
+def _does_follow(asked: Asked, left: _LastState) -> bool:
     """Whether all that a caller's rule looks at has been remembered."""
     loaded = left.found.loaded[asked.execution_id]
     attempt = loaded.record.attempt

@@ -1,4 +1,4 @@
-"""What waits inside this process, and waking exactly what has to be woken.
+"""The waiting calls of this process, and waking only the ones that an event concerns.
 
 A wake-up carries no answer: the call that is woken looks again. Three kinds wait: claims (one is woken for each piece
 of work), watchers of an execution (all are woken when it changes) and timers (woken when something is due earlier than
@@ -23,11 +23,11 @@ from flowfabric.contract.ids import ClaimId
 from flowfabric.contract.lease import LeaseClaim
 
 Wake = tuple[asyncio.AbstractEventLoop, Callable[[], None]]
-"""What to call, on which loop."""
+"""A callback and its loop."""
 
 
 class Topic(msgspec.Struct, frozen=True, array_like=True):
-    """Where work became claimable: what a claim must match to be woken for it."""
+    """The route of work that became claimable; a claim that matches it is woken."""
 
     namespace: str
     lane: str
@@ -120,7 +120,7 @@ class Wakeups:
         self.lost_leases: Final = LostLeases()
         self.claims_waiting = 0
         self.on_unclaimed: Callable[[Topic, int], None] | None = None
-        """Told of tokens for work that no claim here fits; another process may have one."""
+        """Called with tokens for work that no claim here fits; another process may have one."""
         self.earliest_due_ms: int | None = None
         """The earliest instant that timers were woken for since a reader of their index last set this to None."""
 
@@ -170,10 +170,10 @@ class Wakeups:
         await waiter.wait(timeout_s)
 
     def remove_claim(self, waiter: ClaimWaiter, *, served: bool) -> list[Wake]:
-        """Forget a claim that ends. What it was woken for and has not looked for is passed on.
+        """Forget a claim that ends. A token that it has not used is passed on.
 
-        `served`: its latest look was carried out, so that only a token given since is left. Who waits with the same id
-        is to be answered with the same, and looks again.
+        `served`: its latest look was carried out, so that only a token given since is left. Claims with the same id
+        must get the same answer, so they look again.
         """
         wakes: list[Wake] = []
         with self._lock:
@@ -262,7 +262,7 @@ class Wakeups:
             wakes.append((waiter.loop, waiter.wake))
             if len(wakes) >= count:
                 return wakes, 0
-        # Nobody idle: whoever looks right now may have looked too early, so it has to look again.
+        # No claim is idle. A claim that looks right now may be too early, so it has to look again.
         looking = busy[: count - len(wakes)]
         for waiter in looking:
             waiter.token = topic
@@ -290,7 +290,7 @@ class Wakeups:
             ]
 
     def wake_watchers(self, uuids: Iterable[str]) -> list[Wake]:
-        """Wake whoever watches one of these executions."""
+        """Wake the watchers of these runs."""
         watchers = self._watchers
         if not watchers:
             return []
@@ -313,7 +313,7 @@ class Wakeups:
             ]
 
     def wake_all(self, *, closed: str | None = None) -> list[Wake]:
-        """Wake everybody; with `closed`, everybody finds the store closed, for this reason."""
+        """Wake all waiters; with `closed`, they find the store closed, for this reason."""
         with self._lock:
             if closed is not None:
                 self._closed = closed

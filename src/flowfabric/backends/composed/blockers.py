@@ -1,4 +1,4 @@
-"""Why others keep a run waiting: the end of the chain of what it has called, such as a task that no worker runs."""
+"""The blocker of a run that waits for others: the end of its chain of calls, such as a task that no worker runs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from flowfabric.contract.step import UNDOER
 LOOKED_AT_MAX: Final = 100
 """Members of one run that are looked at."""
 DESCRIBED_MAX: Final = 10
-"""Runs that are asked why they wait, in all of a chain."""
+"""Runs that are described in one chain."""
 _HELD: Final = frozenset(
     {PublicState.WAITING, PublicState.RESUMABLE, PublicState.SUSPENDED, PublicState.WAITING_CHILDREN}
 )
@@ -35,7 +35,7 @@ Describe = Callable[[ExecutionId], Awaitable[ExecutionSnapshot]]
 async def with_blocker(
     decided: Engine, found: ExecutionSnapshot, waiting: Waiting, describe: Describe
 ) -> Waiting:
-    """Return why a run waits for others, with what keeps those from going on, if that needs somebody."""
+    """Add the blocker of a run's members to its reason for waiting, unless they go on by themselves."""
     page = await list_members(decided, FlowListMembers(flow_id=found.execution_id, limit=LOOKED_AT_MAX))
     members = [each.execution for each in page.members if each.name != UNDOER and each.execution.kind != JOIN]
     alike: dict[tuple[str, str, str], list[ExecutionInfo]] = {}
@@ -45,16 +45,14 @@ async def with_blocker(
     for group in alike.values():
         try:
             held = await describe(group[0].execution_id)
-        except Refused:  # it is gone, or enough have been asked
+        except Refused:  # it is gone, or enough have been described
             continue
         blocker = _blocker_of(held)
         if blocker is not None:
             total = f"{len(members)}{'' if page.next_cursor is None else ' or more'}"
             some = f"{len(group)} of its {total} tasks" if len(members) > 1 else "that"
             what = f"{some} wait{'s' * (len(group) == 1)} {blocker.message}"
-            if (
-                held.lane == FLOW_LANE and held.waiting is not None
-            ):  # what was called is those that are part of it
+            if held.lane == FLOW_LANE and held.waiting is not None:  # a call stands for its members
                 what = held.waiting.message.partition("; ")[2] or what
             return replace(waiting, message=f"{waiting.message}; {what}", blocker=blocker)
     return waiting
@@ -78,7 +76,7 @@ def _blocker_of(held: ExecutionSnapshot) -> Blocker | None:
 
 
 def _words(held: ExecutionSnapshot, waiting: Waiting) -> str:
-    """Say what a run waits for, as the rest of a sentence."""
+    """Word a run's reason for waiting as the rest of a sentence."""
     if waiting.reason == "no_capable_worker":
         missing = (
             f" and has {', '.join(waiting.missing_capabilities)}" if waiting.missing_capabilities else ""

@@ -51,12 +51,12 @@ Reroute = Callable[[ExecutionDefinition, LeaseId], Awaitable[bool]]
 """Stores a definition with another route while a lease holds its run; returns whether it did."""
 
 
-class _Past(NamedTuple):
+class _Origin(NamedTuple):
     owner: str | None = None
     runner: WorkerInstance | None = None
 
 
-class _Reading(NamedTuple):
+class _FleetState(NamedTuple):
     fleet: rules.Fleet
     leaves: tuple[str, ...]
     fresh_until: float
@@ -73,7 +73,7 @@ class Versions:
         self._decided: Final = decided
         self._reroute: Final = reroute
         self._claim_ids: Final = ClaimIds()
-        self._readings: Final[dict[tuple[Namespace, str], _Reading]] = {}
+        self._fleets: Final[dict[tuple[Namespace, str], _FleetState]] = {}
 
     def claim(self, look: Look, command: LeaseClaim) -> Awaitable[LeasesClaimed]:
         """Claim the runs that the worker's version may run."""
@@ -85,7 +85,7 @@ class Versions:
         until = time.monotonic() + command.wait_ms / 1_000
         passes = 0
         while True:
-            leaves = (await self._reading(command.namespace, version)).leaves
+            leaves = (await self._fleet(command.namespace, version)).leaves
             left_s = max(0.0, until - time.monotonic())
             # The other version may be gone soon, and nothing wakes this claim then.
             is_last = not leaves or left_s <= FRESH_S
@@ -99,7 +99,7 @@ class Versions:
 
     async def _sort_out(self, asking: Asking, leases: Sequence[Lease], version: str) -> tuple[Lease, ...]:
         """Return the leases that stay with the claim. If the caller goes away meanwhile, they are released."""
-        known = self._readings.get((leases[0].namespace, version))
+        known = self._fleets.get((leases[0].namespace, version))
         if (
             known is not None
             and known.is_fresh
@@ -124,36 +124,36 @@ class Versions:
         """
         namespace = leases[0].namespace
         try:
-            pasts = await asyncio.gather(*map(self._past, leases))
-            fleet = (await self._reading(namespace, version)).fleet
+            origins = await asyncio.gather(*map(self._origin, leases))
+            fleet = (await self._fleet(namespace, version)).fleet
             # Only a reading from after the lease proves that a version is gone.
             if any(
-                past.owner not in (None, version) and past.owner not in fleet.takers(lease)
-                for lease, past in zip(leases, pasts, strict=True)
+                origin.owner not in (None, version) and origin.owner not in fleet.takers(lease)
+                for lease, origin in zip(leases, origins, strict=True)
             ):
-                fleet = (await self._read(namespace, version, has_others=True)).fleet
+                fleet = (await self._read_fleet(namespace, version, has_others=True)).fleet
         except FlowFabricError:
             return leases
 
-        async def settle(lease: Lease, past: _Past) -> Lease | None:
-            place = rules.place(fleet, lease, version, past.owner)
+        async def settle(lease: Lease, origin: _Origin) -> Lease | None:
+            place = rules.place(fleet, lease, version, origin.owner)
             return (
                 replace(lease, version=version)
                 if place is None
-                else await self._move(lease, place, past.runner)
+                else await self._move(lease, place, origin.runner)
             )
 
-        return [lease for lease in await asyncio.gather(*map(settle, leases, pasts)) if lease is not None]
+        return [lease for lease in await asyncio.gather(*map(settle, leases, origins)) if lease is not None]
 
-    async def _past(self, lease: Lease) -> _Past:
+    async def _origin(self, lease: Lease) -> _Origin:
         stores = self._decided.stores
-        if (origin := rules.undone_run(lease)) is not None:
+        if (undone := rules.undone_run(lease)) is not None:
             with suppress(Refused):  # it is gone, or the tag names no run
-                return _Past(
-                    (await stores["execution"].read_info(ExecutionReadInfo(execution_id=origin))).version
+                return _Origin(
+                    (await stores["execution"].read_info(ExecutionReadInfo(execution_id=undone))).version
                 )
         if rules.is_new(lease):
-            return _Past()
+            return _Origin()
 
         def ask(_: str, command: Any) -> Awaitable[Any]:
             return stores["lease"].history(command)
@@ -161,7 +161,7 @@ class Versions:
         runner = rules.last_runner(await read_events(ask, lease.execution_id, lease.lease_epoch), lease)
         if runner is None:  # all of the latest leases may have been turned back
             runner = rules.last_runner(await read_events(ask, lease.execution_id, 1), lease)
-        return _Past(version_of(runner), runner)
+        return _Origin(version_of(runner), runner)
 
     async def _move(
         self, lease: Lease, place: rules.Elsewhere, runner: WorkerInstance | None
@@ -186,13 +186,13 @@ class Versions:
             return None if isinstance(error, (Refused, OutcomeUnknown)) else lease
         return None
 
-    async def _reading(self, namespace: Namespace, version: str) -> _Reading:
-        known = self._readings.get((namespace, version))
+    async def _fleet(self, namespace: Namespace, version: str) -> _FleetState:
+        known = self._fleets.get((namespace, version))
         if known is not None and known.is_fresh:
             return known
-        return await self._read(namespace, version, has_others=known is not None and bool(known.leaves))
+        return await self._read_fleet(namespace, version, has_others=known is not None and bool(known.leaves))
 
-    async def _read(self, namespace: Namespace, version: str, *, has_others: bool) -> _Reading:
+    async def _read_fleet(self, namespace: Namespace, version: str, *, has_others: bool) -> _FleetState:
         """Read the fleet. The registry is read only during a deploy: from the first run of another version on."""
         fresh_until = time.monotonic() + FRESH_S
         retired = await _read_retired(self._decided, namespace)
@@ -202,12 +202,12 @@ class Versions:
         if not all(worker.alive for worker in workers):
             is_recovering = rules.is_recovering(workers, version, await self._decided.home.now_ms())
         fleet = rules.fleet_of(workers, retired, counts_lapsed=is_recovering)
-        if len(self._readings) >= REMEMBERED_MAX:
-            self._readings.clear()
-        reading = self._readings[namespace, version] = _Reading(
+        if len(self._fleets) >= REMEMBERED_MAX:
+            self._fleets.clear()
+        state = self._fleets[namespace, version] = _FleetState(
             fleet, rules.leaves(fleet, version), fresh_until
         )
-        return reading
+        return state
 
 
 async def list_versions(decided: Decided, command: VersionList) -> VersionPage:

@@ -24,7 +24,7 @@ from flowfabric.contract.lease import LeaseClaim, LeaseGrant
 from flowfabric.contract.policies import KindDefaults
 
 STALE: Final = "stale_catalog"
-"""What a function answers a caller whose copy is not fresh."""
+"""The refusal of a function when the caller's copy is stale."""
 LOOK_AGAIN_S: Final = 5.0
 """For how long a copy is taken for fresh without an announcement."""
 _REMEMBERED_MAX: Final = 20_000
@@ -57,7 +57,7 @@ class Catalog:
         self._answered = -1
         self._read_at = float("-inf")
 
-    # What is known ------------------------------------------------------------------------------------------------
+    # Looking up ---------------------------------------------------------------------------------------------------
 
     @property
     def known(self) -> int:
@@ -99,11 +99,11 @@ class Catalog:
         return known
 
     def published(self, namespace: str, kind: str) -> Published | None:
-        """Return what a worker published about a kind, or None. `ensure` first."""
+        """Return a published task with its stored form, or None. `ensure` first."""
         return self._published.get((namespace, kind))
 
     def defaults(self, namespace: str, kind: str) -> KindDefaults | None:
-        """Return what a worker published about a kind, or None. `ensure` first."""
+        """Return the published defaults of a task, or None. `ensure` first."""
         known = self._published.get((namespace, kind))
         return known.defaults if known is not None else None
 
@@ -114,12 +114,12 @@ class Catalog:
         self._read_at = float("-inf")
 
     async def ensure(self) -> None:
-        """Read what changed, unless the copy is fresh."""
+        """Read the changes, unless the copy is fresh."""
         if time.monotonic() - self._read_at > LOOK_AGAIN_S:
             await self.refresh()
 
     async def refresh(self) -> None:
-        """Read what changed; after it, everything is known that was committed before the call."""
+        """Read the changes; after it, everything is known that was committed before the call."""
         self._asked += 1
         ticket = self._asked
         async with self._reading:

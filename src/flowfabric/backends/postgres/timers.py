@@ -1,7 +1,7 @@
-"""What the engine's timers see: what is due, when the next thing is, and housekeeping in bounded steps.
+"""Timers in Postgres: the due entries, the next instant, and housekeeping in bounded steps.
 
 Every engine sees everything. So that several do not all do the same, one of them leads, as its listener's connection
-shows: the others are given what is overdue for two seconds, because then the one that leads is busy or gone, and
+shows: the others get the entries overdue for two seconds, because then the one that leads is busy or gone, and
 begin further down where much is due. Serving one thing twice does no harm. What must stay true: an instant announced
 since the latest look, or not announced because it was far away, ends a wait in time.
 """
@@ -23,9 +23,9 @@ QUERIES: Final = "sql/queries/timers.sql"
 LOOK_AGAIN_S: Final = 5.0
 """How often the earliest instant is read while it is waited for; instants further away are not announced."""
 POLL_S: Final = 1.0
-"""As before, when nothing is announced to this process."""
+"""The same interval for a process that gets no announcements."""
 OVERDUE_MS: Final = 2_000
-"""After how long what is due is everybody's."""
+"""Every engine serves an entry that is overdue for so long."""
 SHARES: Final = 4
 """Over how many times a batch the engines that do not lead are spread."""
 KEYS_STEP: Final = 500
@@ -48,7 +48,7 @@ class PostgresTimers:
         """The store's time minus this process's monotonic one."""
 
     async def read_due(self, limit: int) -> DueBatch:
-        """Read what is due now, earliest first, at most `limit` entries."""
+        """Read the due entries, earliest first, at most `limit` entries."""
         self._wakeups.earliest_due_ms = None
         leads = await self._wakes.listener.lead(_LEAD)
         self._wakes.due_heard_after_ms = 0 if leads else OVERDUE_MS
@@ -87,10 +87,10 @@ class PostgresTimers:
     async def wait_change(self, until_ms: int | None, timeout_s: float) -> None:
         """Wait until the store's clock reaches `until_ms`, something is due earlier than that, or the timeout."""
         deadline = time.monotonic() + timeout_s
-        with self._wakes.timers() as are_told:
+        with self._wakes.timers() as is_notified:
             while True:
                 began = time.monotonic()
-                wait_s = min(deadline - began, LOOK_AGAIN_S if are_told() else POLL_S)
+                wait_s = min(deadline - began, LOOK_AGAIN_S if is_notified() else POLL_S)
                 self._wakes.listener.still_leads(_LEAD)
                 await wait_until_due(
                     self._wakeups,
@@ -121,7 +121,7 @@ class PostgresTimers:
         return forgotten
 
     async def _is_earlier(self, until_ms: int | None) -> bool:
-        """Say whether something is due earlier than what is waited for."""
+        """Say whether something is due earlier than the awaited instant."""
         ((earliest_ms, now_ms),) = await self._calls.rows(self._sql["earliest"])
         self._ahead_ms = now_ms - time.monotonic() * 1_000
         if earliest_ms is None:

@@ -103,13 +103,13 @@ class PostgresWorkers:
         return WorkerMarkedDead(status="marked" if known else "not_registered", leases_expired=expired)
 
     async def read_task(self, command: TaskRead) -> TaskInfo:
-        """Read what workers published about a task."""
+        """Read a published task."""
         command.check()
         await self._catalog.refresh()
         return task_info(self._catalog.defaults(command.namespace, command.kind))
 
     async def _expire_leases(self, command: WorkerMarkDead) -> int:
-        """Expire what the instance holds, a bounded part at a time."""
+        """Expire the instance's leases, a bounded part at a time."""
         holder, after, expired = f"{command.namespace} {command.worker_instance}", 0, 0
         while True:
             held = await self._calls.rows(self._sql["held"], holder, after, _DEAD_BATCH)

@@ -1,4 +1,4 @@
-"""What the writer remembers between groups: lanes, routes and defaults of kinds.
+"""The writer's memory between groups: lanes, routes and defaults of kinds.
 
 All of it is in the store too; it is forgotten whenever another connection has written or a group was undone. What must
 stay true: everything here agrees with the state that the running group sees.
@@ -51,11 +51,11 @@ class Catalog:
         self._fitting: Final[dict[tuple[object, ...], tuple[Route, ...]]] = {}
         self._defaults: Final[dict[tuple[str, str], KindDefaults | None]] = {}
         self.heads: Final[dict[int, Head | None]] = {}
-        """What is first in a route, as far as that is known; None: it has nothing claimable."""
+        """The first run of each route, as far as it is known; None: it has nothing claimable."""
         self.places: Final[dict[tuple[str, str, int, str | None], tuple[int, int] | None]] = {}
         """The latest places of fairness keys, as they are in the table, and None for those that are not."""
         self.changes_until_ms: int | None = None
-        """So long changes are written for whoever reads them."""
+        """Until this instant changes are written for the feed's readers."""
 
     def clear(self) -> None:
         """Forget everything."""
@@ -148,7 +148,7 @@ class Catalog:
         return added
 
     def topic(self, snapshot: Snapshot, route_id: int) -> Topic | None:
-        """Return what a claim must match to be given work of a route."""
+        """Return the topic that a claim must match to get runs of a route."""
         known = self._by_id.get(route_id)
         if known is None:
             found = snapshot.first(_SQL["route_by_id"], (route_id,))
@@ -189,14 +189,14 @@ class Catalog:
     # Defaults of kinds --------------------------------------------------------------------------------------------
 
     def defaults(self, snapshot: Snapshot, namespace: str, kind: str) -> KindDefaults | None:
-        """Return what a worker published about a kind, or None."""
+        """Return the published defaults of a task, or None."""
         key = (namespace, kind)
         if key not in self._defaults:
             self._defaults[key] = find_defaults(snapshot, namespace, kind)
         return self._defaults[key]
 
     def store_defaults(self, snapshot: Snapshot, namespace: str, defaults: KindDefaults) -> None:
-        """Store what a worker publishes about a kind."""
+        """Store the published defaults of a task."""
         if self.defaults(snapshot, namespace, defaults.kind) == defaults:
             return
         snapshot.execute(_SQL["store_defaults"], (namespace, defaults.kind, rows.encode(defaults)))
@@ -204,7 +204,7 @@ class Catalog:
 
 
 def find_defaults(snapshot: Snapshot, namespace: str, kind: str) -> KindDefaults | None:
-    """Read what a worker published about a kind, or None."""
+    """Read the published defaults of a task, or None."""
     found = snapshot.first(_SQL["find_defaults"], (namespace, kind))
     return None if found is None else rows.decode_defaults(found[0])
 

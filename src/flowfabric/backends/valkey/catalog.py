@@ -1,4 +1,4 @@
-"""What this process knows of lanes, routes and the defaults of kinds: a copy of the store's, kept fresh by pushes.
+"""This process's copy of the store's lanes, routes and defaults of kinds, kept fresh by pushes.
 
 `{w}:lanes` holds each lane (`StoredLane`), `{w}:routes:<lane>` the routes seen on it (JSON of namespace, kind and
 capabilities), `{w}:defaults` what workers published (`<namespace> <kind>`, JSON). Every change counts up the field
@@ -84,7 +84,7 @@ class Catalog:
         self._listeners_made = 0
         self._reading = asyncio.Lock()
 
-    # What is known ------------------------------------------------------------------------------------------------
+    # Looking up ---------------------------------------------------------------------------------------------------
 
     @property
     def version(self) -> int:
@@ -130,7 +130,7 @@ class Catalog:
         return tuple(self._routes.values())
 
     def defaults(self, namespace: str, kind: str) -> KindDefaults | None:
-        """Return what a worker published about a kind, or None."""
+        """Return the published defaults of a task, or None."""
         known = self._defaults.get((namespace, kind))
         return known[1] if known is not None else None
 
@@ -171,10 +171,10 @@ class Catalog:
             await self._read()
 
     async def catch_up(self, *, since: int | None = None) -> bool:
-        """Compare with the store; read what was missed; return whether anything is new.
+        """Compare with the store; read missed changes; return whether anything is new.
 
-        After it, everything is known that was registered before the call. New is what the caller has not seen, who
-        knows the version `since`, or that of now: some may be heard of while the store is asked.
+        After it, everything is known that was registered before the call. New means after the version `since`, or
+        after the present one: messages may arrive while the store is read.
         """
         known = self._version if since is None else since
         stored = await self._stored_version()
@@ -193,7 +193,7 @@ class Catalog:
             try:
                 await self.catch_up()
             except Unavailable:
-                # Whoever needs the store finds out by itself; the next round looks again.
+                # Callers meet the outage themselves; the next round looks again.
                 continue
 
     def hear(self, message: bytes) -> None:
@@ -226,10 +226,10 @@ class Catalog:
             return
         self._lanes[name] = lane
         if known is None or known.state is not lane.state:
-            self._changed()
+            self._announce()
 
     def learn_defaults(self, version: int, namespace: str, kind: str, text: str | bytes) -> None:
-        """Take in what a worker published, unless something newer is known."""
+        """Take in the defaults of a task, unless newer ones are known."""
         known = self._defaults.get((namespace, kind))
         if known is None or known[0] < version:
             self._defaults[namespace, kind] = (version, _DEFAULTS.decode(text))
@@ -240,9 +240,9 @@ class Catalog:
         self._routes[route.rid] = route
         self._by_lane.setdefault((route.namespace, route.lane), []).append(route)
         self._shapes.setdefault(route.lane, set()).add((route.kind, route.required))
-        self._changed()
+        self._announce()
 
-    def _changed(self) -> None:
+    def _announce(self) -> None:
         self._fitting.clear()
         for listener in list(self._listeners.values()):
             listener()
@@ -268,7 +268,7 @@ class Catalog:
         return await self._calls.read(None, [("HGETALL", name) for name in names])
 
     async def _read(self) -> None:
-        """Read everything. What is told meanwhile is newer than what is read, and stays.
+        """Read everything. Messages that arrive meanwhile are newer than the reading, and stay.
 
         Routes are never removed: one that was known before and is not there was lost with a server's latest writes.
         """
@@ -306,7 +306,7 @@ class Catalog:
         missing = [route for route in self._routes.values() if route.rid not in rids]
         for known in (self._lanes, self._routes, self._by_lane, self._shapes, self._defaults, self._ahead):
             known.clear()
-        self._changed()
+        self._announce()
         return missing
 
     # Registering --------------------------------------------------------------------------------------------------

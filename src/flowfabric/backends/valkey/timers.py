@@ -1,8 +1,8 @@
-"""What the engine's timers see: what is due, when the next thing is, and housekeeping in bounded steps.
+"""Timers in Valkey: the due entries, the next instant, and housekeeping in bounded steps.
 
 Each partition has one index of its earliest timers; the hints say which partitions to look at. A partition with
 something due is taken, so that several engines share the work; it is given back with its next instant once nothing in
-it is due, or after less than a second by itself, whoever has it. Whoever runs timers also keeps watch for all.
+it is due, or after less than a second by itself. A process that runs timers also keeps watch for all.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class ValkeyTimers:
         self._held: dict[int, int | None] = {}
         """Partitions that were taken, with their next instant once nothing in them is due."""
         self._busy: set[int] = set()
-        """Those of them in which something was due at the latest look."""
+        """Taken partitions in which something was due at the latest look."""
         self._is_partial = False
         """Some partitions did not answer at the latest look."""
         self._reading: Final = asyncio.Lock()
@@ -56,12 +56,12 @@ class ValkeyTimers:
         """The store's time minus this process's monotonic one."""
 
     async def read_due(self, limit: int) -> DueBatch:
-        """Read what is due now, earliest first: at most `limit` entries, and none twice."""
+        """Read the due entries, earliest first: at most `limit` entries, and none twice."""
         async with self._reading:
             self._wakeups.earliest_due_ms = None
             self._is_partial = False
             await self._hints.settled()
-            # What was due at the latest look may have been served: look there again before anywhere else.
+            # The entries of the latest look may have been served: read their partitions again first.
             again = sorted(self._busy)
             self._busy.clear()
             found = await self._read_partitions(again, int(self._now_ms()), limit)
@@ -96,11 +96,11 @@ class ValkeyTimers:
         return await self._sweep.run()
 
     async def server_changed(self) -> None:
-        """Put back, soon, what a server that was replaced or restarted had not kept."""
+        """Put back, soon, the hints that a replaced or restarted server has lost."""
         await self._sweep.after_change()
 
     async def close(self) -> None:
-        """Let others see to what this process has taken."""
+        """Give back the partitions that this process has taken."""
         now_ms = int(self._now_ms())
         self._held.update((number, now_ms) for number in self._busy)
         self._busy.clear()
@@ -139,7 +139,7 @@ class ValkeyTimers:
         return now_ms, next_ms, workers, [int(number) for number in rest[count:]]
 
     async def _read_partitions(self, numbers: list[int], now_ms: int, limit: int) -> list[Due]:
-        """Read what is due in some partitions; those whose server is away hold up no other.
+        """Read the due entries of some partitions; a server that is away holds up no other.
 
         Raises: Unavailable, when none that was asked has answered.
         """
@@ -167,7 +167,7 @@ class ValkeyTimers:
         return found
 
     async def _read_partition(self, partition: Partition, now_ms: int, limit: int) -> list[Due]:
-        """Read what is due in a partition, and note when the next thing is."""
+        """Read the due entries of a partition, and note its next instant."""
         found: list[Due] = []
         seen: set[str] = set()
         count, next_ms = limit + 1, None
@@ -193,7 +193,7 @@ class ValkeyTimers:
         return found
 
     async def _read_records(self, partition: Partition, uuids: list[str], now_ms: int) -> list[Due]:
-        """Read what is due of some executions of a partition."""
+        """Read the due timers of some runs of a partition."""
         if not uuids:
             return []
         records = await self._calls.read(
@@ -206,7 +206,7 @@ class ValkeyTimers:
 
 
 def _due(tag: str, uuid: str, record: Any, now_ms: int) -> Due | None:
-    """Return what is due, or None when the execution has just changed or its index entry is wrong: that is fsck's."""
+    """Return a run's due timer; None when it has just changed, or its index entry is wrong and left to fsck."""
     if record is None:
         return None
     packed = unpack(record, Packed)

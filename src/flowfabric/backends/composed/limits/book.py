@@ -108,7 +108,7 @@ class _Reply(msgspec.Struct, frozen=True):
     uncalled: Sequence[str]
 
 
-class _Loading:
+class _LoadChoice:
     """Chooses documents so that the ledger can decide from the state that the last commit left, without a load.
 
     That state must have all holders, to show that a new one is absent. Loading them pays off only while the ledger
@@ -158,7 +158,7 @@ class SharedBook:
         self._decided: Final = decided
         self._name: Final = name
         self._observe: Final = observe
-        self._loading: Final = _Loading()
+        self._loading: Final = _LoadChoice()
         self._queue: Final[deque[Request | Release]] = deque()
         self._due = 0
         """How many entries at the head of the queue may not wait."""
@@ -259,19 +259,19 @@ class SharedBook:
             self._loading.note(decision)
             return decision
 
-        def asked() -> Asked:
+        def question() -> Asked:
             keeps = tuple(wants) if is_remembered else ()
             follows = partial(self._loading.follows, is_remembered=is_remembered)
             return Asked(execution_id, None, decide, wants=tuple(wants), keeps=keeps, follows=follows)
 
         execution_id = book_id(self._name, self._decided.home.partitions)
         try:
-            return await self._decided.answer(asked())
+            return await self._decided.answer(question())
         except ExecutionNotFound:
             if not any(request.creates for request in _requests(batch)):
                 raise
             await create_hidden(self._decided, execution_id, BOOKS, BOOK_LANE, BOOK_KIND)
-            return await self._decided.answer(asked())
+            return await self._decided.answer(question())
 
     # Holders whose release never came -----------------------------------------------------------------------------
 

@@ -68,7 +68,7 @@ def _wants(concept: LimitConcept, name: str) -> tuple[Wanted, ...]:
     return (DocumentKind.LIMIT, key), (DocumentKind.STANDING, key)
 
 
-def _creating(concept: LimitConcept, rule: Callable[[Book, Any], Any]) -> Operate:
+def _create_with(concept: LimitConcept, rule: Callable[[Book, Any], Any]) -> Operate:
     """Return the operation that defines a limit; it holds in this process at once."""
 
     async def create(decided: Engine, command: Any) -> Any:
@@ -81,7 +81,7 @@ def _creating(concept: LimitConcept, rule: Callable[[Book, Any], Any]) -> Operat
     return create
 
 
-def _deleting(concept: LimitConcept, reply: Callable[..., Any]) -> Operate:
+def _delete_with(concept: LimitConcept, reply: Callable[..., Any]) -> Operate:
     """Return the operation that removes a limit."""
 
     async def delete(decided: Engine, command: Any) -> Any:
@@ -124,7 +124,7 @@ def _then_resume(decide: Operate) -> Operate:
     return then_hurry
 
 
-def _listing(rule: Callable[[Book], Any], page: Callable[[Any], Any]) -> Operate:
+def _list_with(rule: Callable[[Book], Any], page: Callable[[Any], Any]) -> Operate:
     """Return the operation that lists the limits of a namespace."""
 
     async def read(decided: Engine, command: Any) -> Any:
@@ -150,7 +150,7 @@ async def _decide(
         raise QuotaNotFound(quota_id=command.quota_id) from None
 
 
-async def _fenced(
+async def _check_lease(
     decided: Engine, command: BudgetSpend | BudgetReserve | QuotaBackOff
 ) -> tuple[str, Sequence[str]]:
     """Check the caller's lease; return the run's book, and the keys of its limits as far as they are known."""
@@ -163,18 +163,18 @@ async def _fenced(
         if book is not None:
             return book, [gate.partition("~")[0] for gate in gates.gates_of(fence.route)]
 
-    def guarded(loaded: Loaded, now_ms: int) -> Decision[Any]:
+    def guard_and_read(loaded: Loaded, now_ms: int) -> Decision[Any]:
         refused = fencing.guard(loaded, command.fence)
         return refused if refused is not None else Decision(reply=loaded.definition)
 
-    definition: ExecutionDefinition = await decided.decide(command.execution_id, guarded, fence=fence)
+    definition: ExecutionDefinition = await decided.decide(command.execution_id, guard_and_read, fence=fence)
     had = passed_on(definition.policy) or PassedOn()
     return book_of(definition.namespace), [key_of("budget", name) for name in had.budget_ids]
 
 
 async def back_off(decided: Engine, command: QuotaBackOff) -> QuotasBackedOff:
     """Close the quotas of a running task for a while."""
-    book, _ = await _fenced(decided, command)
+    book, _ = await _check_lease(decided, command)
 
     def rule(book: Book) -> QuotasBackedOff:
         names = defining.back_off(book, command.execution_id, command.retry_after_ms)
@@ -210,7 +210,7 @@ async def reserve(decided: Engine, command: BudgetReserve) -> UsageApplied | Har
 async def _of_holder(
     decided: Engine, command: BudgetSpend | BudgetReserve, rule: Callable[[Book], Any]
 ) -> UsageApplied | HardBreach:
-    book, keys = await _fenced(decided, command)
+    book, keys = await _check_lease(decided, command)
     admission = decided.admissions.of_book(book)
     budgets = [key for key in keys if key.startswith("b")]
     if not budgets and time.monotonic() >= admission.implied.fresh_until:
@@ -239,23 +239,23 @@ async def _of_holder(
 
 
 QUOTA: Final = {
-    "create": _creating("quota", defining.create_quota),
+    "create": _create_with("quota", defining.create_quota),
     "change": _on_existing(defining.change_quota),
     "pause": _on_existing(defining.pause_quota),
-    "delete": _deleting("quota", QuotaDeleted),
+    "delete": _delete_with("quota", QuotaDeleted),
     "back_off": back_off,
     "describe": _on_existing(defining.describe_quota),
-    "list": _listing(defining.list_quotas, lambda found: QuotaPage(quotas=found)),
+    "list": _list_with(defining.list_quotas, lambda found: QuotaPage(quotas=found)),
 }
 BUDGET: Final = {
-    "create": _then_resume(_creating("budget", defining.create_budget)),
+    "create": _then_resume(_create_with("budget", defining.create_budget)),
     "change": _then_resume(_on_existing(defining.change_budget)),
     "reset": _then_resume(_on_existing(defining.reset_budget)),
-    "delete": _deleting("budget", BudgetDeleted),
+    "delete": _delete_with("budget", BudgetDeleted),
     "report_usage": report_usage,
     "spend": spend,
     "reserve": reserve,
     "describe": _on_existing(defining.describe_budget),
-    "list": _listing(defining.list_budgets, lambda found: BudgetPage(budgets=found)),
+    "list": _list_with(defining.list_budgets, lambda found: BudgetPage(budgets=found)),
     "list_usage": _on_existing(defining.list_usage),
 }
