@@ -30,11 +30,8 @@ class Exit(IntEnum):
     BUG = 70
 
 
-class WorkFailed(FlowFabricError):
+class WorkFailed(FlowFabricError, code="work_failed", status=409):
     """The work ended without a result, or a check found something wrong."""
-
-    code = "work_failed"
-    http_status = 409
 
 
 MALFORMED: Final = frozenset({400, 413, 415, 422})

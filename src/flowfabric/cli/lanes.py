@@ -17,10 +17,8 @@ QueueName = Annotated[str, argument("QUEUE", "The queue's name.")]
 New = Annotated[bool, option("--new", "Also a queue that nobody has used yet.")]
 
 
-class LaneNotUsed(Refused):
+class LaneNotUsed(Refused, code="lane_not_used"):
     """This queue was never used, so its name may be mistyped."""
-
-    code = "lane_not_used"
 
 
 async def list_(session: Session) -> None:

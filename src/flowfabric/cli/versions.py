@@ -25,10 +25,8 @@ Retire = Annotated[
 Resume = Annotated[str | None, option("--resume VERSION", "Let a retired version begin runs again.")]
 
 
-class VersionNotFound(Refused):
+class VersionNotFound(Refused, code="version_not_found"):
     """No live worker and no unfinished run has this version."""
-
-    code = "version_not_found"
 
 
 async def versions(

@@ -13,10 +13,8 @@ from flowfabric.contract.ids import Namespace, WorkerInstance
 from flowfabric.contract.worker import WorkerMarkDead
 
 
-class WorkerNotFound(Refused):
+class WorkerNotFound(Refused, code="worker_not_found"):
     """No instance of this name is registered or holds a lease."""
-
-    code = "worker_not_found"
 
 
 async def list_(session: Session, namespace: NamespaceName = "default") -> None:

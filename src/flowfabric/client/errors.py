@@ -12,21 +12,16 @@ from flowfabric.contract.errors import Detail, FlowFabricError
 from flowfabric.contract.states import FailureClass
 
 
-class RunEnded(FlowFabricError):
+class RunEnded(FlowFabricError, code="run_ended", status=409):
     """The run ended without a result."""
-
-    code = "run_ended"
-    http_status = 409
 
     def __init__(self, message: str | None = None, *, execution_id: str = "", **details: Detail) -> None:
         super().__init__(message, execution_id=execution_id, **details)
         self.execution_id: str = execution_id
 
 
-class TaskFailed(RunEnded):
+class TaskFailed(RunEnded, code="task_failed"):
     """The task failed and no retry is left."""
-
-    code = "task_failed"
 
     def __init__(
         self,
@@ -53,30 +48,20 @@ class TaskFailed(RunEnded):
         return f"{self.code} ({self.failure_class.value}/{self.category}): {self.message}"
 
 
-class TaskCancelled(RunEnded):
+class TaskCancelled(RunEnded, code="task_cancelled"):
     """The task was cancelled."""
 
-    code = "task_cancelled"
 
-
-class TaskExpired(RunEnded):
+class TaskExpired(RunEnded, code="task_expired"):
     """The task ran out of time: its deadline passed."""
 
-    code = "task_expired"
 
-
-class TaskSkipped(RunEnded):
+class TaskSkipped(RunEnded, code="task_skipped"):
     """The task was skipped: what it depended on cannot happen any more."""
 
-    code = "task_skipped"
 
-
-class ResultTimeout(FlowFabricError, TimeoutError):
+class ResultTimeout(FlowFabricError, TimeoutError, code="result_timeout", status=504, retryable=True):
     """The run did not end in the time given. It goes on: ask for its result again, or cancel it."""
-
-    code = "result_timeout"
-    http_status = 504
-    retryable = True
 
 
 class SubmitManyFailed(ExceptionGroup[FlowFabricError]):

@@ -23,11 +23,8 @@ class _Event(msgspec.Struct):
     id: str = ""
 
 
-class WebhookRefused(FlowFabricError):
+class WebhookRefused(FlowFabricError, code="webhook_refused", status=401):
     """The signature of this webhook is missing, wrong or too old."""
-
-    code = "webhook_refused"
-    http_status = 401
 
 
 def verify_webhook(

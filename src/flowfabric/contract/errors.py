@@ -8,579 +8,419 @@ decides *when* a refusal applies: that is `flowfabric.rules`.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any, ClassVar, TypeVar
 
-from flowfabric.contract import error_base, limit_errors
-from flowfabric.contract.error_base import Detail, FlowFabricError
-
-default_message = error_base.default_message
-own_copy = error_base.own_copy
-Refused = error_base.Refused
-QuotaNotFound = limit_errors.QuotaNotFound
-BudgetNotFound = limit_errors.BudgetNotFound
-LimitsFull = limit_errors.LimitsFull
-LimitReached = limit_errors.LimitReached
+Raised = TypeVar("Raised", bound=Exception)
+Detail = str | int | float | bool | None | list[str]
 
 
-class Unavailable(FlowFabricError):
+class FlowFabricError(Exception):
+    """Something went wrong in FlowFabric."""
+
+    code: ClassVar[str] = "internal"
+    http_status: ClassVar[int] = 500
+    retryable: ClassVar[bool] = False
+
+    def __init_subclass__(cls, code: str = "", status: int = 0, retryable: bool = False, **more: Any) -> None:
+        """Set the class's code, HTTP status and `retryable`; each is inherited unless it is named."""
+        super().__init_subclass__(**more)
+        cls.code, cls.http_status = code or cls.code, status or cls.http_status
+        cls.retryable = retryable or cls.retryable
+
+    def __init__(self, message: str | None = None, **details: Detail) -> None:
+        self.message: str = message if message is not None else default_message(type(self))
+        self.details: dict[str, Detail] = details
+        super().__init__(self.message)
+
+    def __str__(self) -> str:
+        return f"{self.code}: {self.message}"
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return (_rebuild, (type(self), self.message, self.details))
+
+
+def _rebuild(kind: type[FlowFabricError], message: str, details: dict[str, Detail]) -> FlowFabricError:
+    return kind(message, **details)
+
+
+def own_copy(error: Raised) -> Raised:
+    """Copy an error for one of the callers of a shared call, so that each has its own traceback.
+
+    Foreign errors, which may not know how to be copied, are shared.
+    """
+    if not isinstance(error, FlowFabricError):
+        return error
+    own = type(error)(error.message, **error.details)
+    own.__cause__ = error.__cause__
+    return own
+
+
+def default_message(kind: type[FlowFabricError]) -> str:
+    """Return the message a class carries when none is given: its docstring on one line."""
+    return " ".join((kind.__doc__ or kind.__name__).split())
+
+
+class Refused(FlowFabricError, code="refused", status=409):
+    """The operation was refused and nothing was changed."""
+
+
+class QuotaNotFound(Refused, code="quota_not_found", status=404):
+    """There is no quota of this name: `flowfabric quota list` shows those there are."""
+
+
+class BudgetNotFound(Refused, code="budget_not_found", status=404):
+    """There is no budget of this name: `flowfabric budget list` shows those there are."""
+
+
+class LimitsFull(Refused, code="limits_full"):
+    """The namespace has as many quotas and budgets as it may (4,000)."""
+
+
+class LimitReached(Refused, code="limit_reached", status=429, retryable=True):
+    """A quota or budget has no room for this run now."""
+
+
+class Unavailable(FlowFabricError, code="unavailable", status=503, retryable=True):
     """The store or server cannot serve this now and nothing was changed: try again."""
 
-    code = "unavailable"
-    http_status = 503
-    retryable = True
 
-
-class OutcomeUnknown(Unavailable):
+class OutcomeUnknown(Unavailable, code="outcome_unknown"):
     """The call was sent but not answered: it may or may not have happened. Repeating it is safe."""
 
-    code = "outcome_unknown"
 
-
-class Misuse(FlowFabricError):
+class Misuse(FlowFabricError, code="misuse", status=500):
     """The library was called in a way that cannot work."""
 
-    code = "misuse"
-    http_status = 500
 
-
-class Corrupt(FlowFabricError):
+class Corrupt(FlowFabricError, code="corrupt", status=500):
     """Stored data contradicts itself. This is a bug or damage on disk; run `flowfabric admin fsck`."""
-
-    code = "corrupt"
-    http_status = 500
 
 
 # Requests that are malformed --------------------------------------------------------------------------------------
 
 
-class InvalidJson(Refused):
+class InvalidJson(Refused, code="invalid_json", status=400):
     """The body is not well-formed JSON."""
 
-    code = "invalid_json"
-    http_status = 400
 
-
-class InvalidBody(Refused):
+class InvalidBody(Refused, code="invalid_body", status=422):
     """The body is JSON but not what this operation takes."""
 
-    code = "invalid_body"
-    http_status = 422
 
-
-class InvalidInput(Refused):
+class InvalidInput(Refused, code="invalid_input", status=400):
     """An argument is malformed or out of range."""
 
-    code = "invalid_input"
-    http_status = 400
 
-
-class InvalidToken(Refused):
+class InvalidToken(Refused, code="invalid_token", status=403):
     """This token opens nothing: it is malformed, of another waitpoint, too old, or its waitpoint does not exist."""
 
-    code = "invalid_token"
-    http_status = 403
 
-
-class WaitpointClosed(Refused):
+class WaitpointClosed(Refused, code="waitpoint_closed"):
     """Nobody waits for this any more: it was answered, ran out of time, or the run has ended."""
 
-    code = "waitpoint_closed"
 
-
-class OwnSubmission(Refused):
+class OwnSubmission(Refused, code="own_submission", status=403):
     """A run is not decided by its submitter: somebody else has to decide."""
 
-    code = "own_submission"
-    http_status = 403
 
-
-class WaitpointNotFound(Refused):
+class WaitpointNotFound(Refused, code="waitpoint_not_found", status=404):
     """No such waitpoint. `suspension.list_waitpoints` shows those there are."""
 
-    code = "waitpoint_not_found"
-    http_status = 404
 
-
-class AboutChanged(Refused):
+class AboutChanged(Refused, code="about_changed"):
     """This is not what was asked about: read it again before deciding."""
 
-    code = "about_changed"
 
-
-class SignalLimitExceeded(Refused):
+class SignalLimitExceeded(Refused, code="signal_limit_exceeded", status=429):
     """This waitpoint has as many signals as it takes."""
 
-    code = "signal_limit_exceeded"
-    http_status = 429
 
-
-class ExecutionNotSuspended(Refused):
+class ExecutionNotSuspended(Refused, code="execution_not_suspended"):
     """The run is not suspended."""
 
-    code = "execution_not_suspended"
 
-
-class NotSuspendable(Refused):
+class NotSuspendable(Refused, code="waitpoint_limit_exceeded"):
     """The run has as many waitpoints as it may have."""
 
-    code = "waitpoint_limit_exceeded"
 
-
-class StepConflict(Refused):
+class StepConflict(Refused, code="step_conflict"):
     """A step of this name is finished with another outcome."""
 
-    code = "step_conflict"
 
-
-class JournalFull(Refused):
+class JournalFull(Refused, code="journal_full"):
     """The run keeps as many steps, or as much of their results, as it may."""
 
-    code = "journal_full"
 
-
-class SecretNotSet(Refused):
+class SecretNotSet(Refused, code="hmac_secret_not_initialized"):
     """Tokens and links take FF_WAITPOINT_HMAC_SECRET: set it for the server, and for workers that open its store."""
 
-    code = "hmac_secret_not_initialized"
 
-
-class NoticesNotSetUp(Refused):
+class NoticesNotSetUp(Refused, code="notices_not_set_up"):
     """The server has no address for notices: set FF_NOTICE_URL and FF_NOTICE_SECRET for it."""
 
-    code = "notices_not_set_up"
 
-
-class InvalidPolicy(Refused):
+class InvalidPolicy(Refused, code="invalid_policy_json", status=400):
     """The policy is malformed or names something not supported."""
 
-    code = "invalid_policy_json"
-    http_status = 400
 
-
-class InvalidCapabilities(Refused):
+class InvalidCapabilities(Refused, code="invalid_capabilities", status=400):
     """A capability list holds a token that is empty, has a comma, white space or control byte, or is too long."""
 
-    code = "invalid_capabilities"
-    http_status = 400
 
-
-class InvalidTagKey(Refused):
+class InvalidTagKey(Refused, code="invalid_tag_key", status=400):
     """A tag key must look like `name.rest`: lower case, a dot, then lower case letters, digits, dots, underscores."""
 
-    code = "invalid_tag_key"
-    http_status = 400
 
-
-class InvalidBlockingReason(Refused):
+class InvalidBlockingReason(Refused, code="invalid_blocking_reason", status=400):
     """This blocking reason cannot be set by hand."""
 
-    code = "invalid_blocking_reason"
-    http_status = 400
 
-
-class InvalidFrameType(Refused):
+class InvalidFrameType(Refused, code="invalid_frame_type", status=400):
     """A frame type is 1 to 64 printable ASCII characters."""
 
-    code = "invalid_frame_type"
-    http_status = 400
 
-
-class InvalidOffset(Refused):
+class InvalidOffset(Refused, code="invalid_offset", status=400):
     """A stream cursor is `start`, `end`, `<ms>-<seq>` or, over a whole run, `<attempt>:<ms>-<seq>`."""
 
-    code = "invalid_offset"
-    http_status = 400
 
-
-class RetentionLimitExceeded(Refused):
+class RetentionLimitExceeded(Refused, code="retention_limit_exceeded", status=400):
     """A frame's payload is at most 65,536 bytes."""
 
-    code = "retention_limit_exceeded"
-    http_status = 400
 
-
-class FenceRequired(Refused):
+class FenceRequired(Refused, code="fence_required", status=400):
     """This operation needs the fence of the lease it acts under."""
 
-    code = "fence_required"
-    http_status = 400
 
-
-class PartialFence(Refused):
+class PartialFence(Refused, code="partial_fence_triple", status=400):
     """A fence is lease_id, lease_epoch and attempt_id: all three or none."""
 
-    code = "partial_fence_triple"
-    http_status = 400
 
-
-class PayloadTooLarge(Refused):
+class PayloadTooLarge(Refused, code="payload_too_large", status=413):
     """The body is larger than this operation takes."""
 
-    code = "payload_too_large"
-    http_status = 413
 
-
-class UnsupportedContentType(Refused):
+class UnsupportedContentType(Refused, code="unsupported_content_type", status=415):
     """Send the body as application/json."""
 
-    code = "unsupported_content_type"
-    http_status = 415
 
-
-class HeadersTooLarge(Refused):
+class HeadersTooLarge(Refused, code="headers_too_large", status=431):
     """The request's headers are too many or too large."""
 
-    code = "headers_too_large"
-    http_status = 431
 
-
-class RequestTimeout(Refused):
+class RequestTimeout(Refused, code="request_timeout", status=408, retryable=True):
     """The request did not arrive in time."""
 
-    code = "request_timeout"
-    http_status = 408
-    retryable = True
 
-
-class Unauthorized(Refused):
+class Unauthorized(Refused, code="unauthorized", status=401):
     """Send a valid token as `Authorization: Bearer <token>`."""
 
-    code = "unauthorized"
-    http_status = 401
 
-
-class Forbidden(Refused):
+class Forbidden(Refused, code="forbidden", status=403):
     """The token does not allow this; `scope` says what it takes."""
 
-    code = "forbidden"
-    http_status = 403
 
-
-class RouteNotFound(Refused):
+class RouteNotFound(Refused, code="route_not_found", status=404):
     """No such route. The operations are listed at /openapi.json."""
 
-    code = "route_not_found"
-    http_status = 404
 
-
-class MethodNotAllowed(Refused):
+class MethodNotAllowed(Refused, code="method_not_allowed", status=405):
     """This route exists, but not with this method."""
-
-    code = "method_not_allowed"
-    http_status = 405
 
 
 # Things that are not there ----------------------------------------------------------------------------------------
 
 
-class ExecutionNotFound(Refused):
+class ExecutionNotFound(Refused, code="execution_not_found", status=404):
     """No run has this id: it was never created, or retention has removed it."""
 
-    code = "execution_not_found"
-    http_status = 404
 
-
-class AttemptNotFound(Refused):
+class AttemptNotFound(Refused, code="attempt_not_found", status=404):
     """The run has no attempt with this index."""
 
-    code = "attempt_not_found"
-    http_status = 404
 
-
-class TaskNotFound(Refused):
+class TaskNotFound(Refused, code="task_not_found", status=404):
     """No worker has ever said that it runs a task of this name."""
 
-    code = "task_not_found"
-    http_status = 404
 
-
-class FlowNotFound(Refused):
+class FlowNotFound(Refused, code="flow_not_found", status=404):
     """No workflow has this id."""
 
-    code = "flow_not_found"
-    http_status = 404
 
-
-class EdgeNotFound(Refused):
+class EdgeNotFound(Refused, code="edge_not_found", status=404):
     """The workflow has no edge with this id."""
 
-    code = "edge_not_found"
-    http_status = 404
 
-
-class ScheduleNotFound(Refused):
+class ScheduleNotFound(Refused, code="schedule_not_found", status=404):
     """The namespace has no schedule of this name."""
 
-    code = "schedule_not_found"
-    http_status = 404
 
-
-class WorkerNotRegistered(Refused):
+class WorkerNotRegistered(Refused, code="worker_not_registered", status=404):
     """This worker instance is not registered, or its registration lapsed: register again."""
-
-    code = "worker_not_registered"
-    http_status = 404
 
 
 # State says no ----------------------------------------------------------------------------------------------------
 
 
-class IdempotencyConflict(Refused):
+class IdempotencyConflict(Refused, code="idempotency_conflict"):
     """The same id or idempotency key was used before with a different create command."""
 
-    code = "idempotency_conflict"
 
-
-class ExecutionNotActive(Refused):
+class ExecutionNotActive(Refused, code="execution_not_active"):
     """The run is not active. The details say how it ended or where it is."""
 
-    code = "execution_not_active"
 
-
-class LeaseExpired(Refused):
+class LeaseExpired(Refused, code="lease_expired"):
     """The lease ran out, and its loss is recorded: others may take over."""
 
-    code = "lease_expired"
 
-
-class LeaseRevoked(Refused):
+class LeaseRevoked(Refused, code="lease_revoked"):
     """The lease was revoked."""
 
-    code = "lease_revoked"
 
-
-class StaleLease(Refused):
+class StaleLease(Refused, code="stale_lease"):
     """The fence does not match the run's current lease: somebody else owns it now."""
 
-    code = "stale_lease"
 
-
-class LeaseConflict(Refused):
+class LeaseConflict(Refused, code="lease_conflict", retryable=True):
     """Somebody holds a live lease on this run."""
 
-    code = "lease_conflict"
-    retryable = True
 
-
-class ExecutionNotEligible(Refused):
+class ExecutionNotEligible(Refused, code="execution_not_eligible"):
     """The run is not in a state in which this can be done."""
 
-    code = "execution_not_eligible"
 
-
-class ExecutionNotLeaseable(Refused):
+class ExecutionNotLeaseable(Refused, code="execution_not_leaseable", retryable=True):
     """The run cannot be claimed in its present state."""
 
-    code = "execution_not_leaseable"
-    retryable = True
 
-
-class ExecutionNotTerminal(Refused):
+class ExecutionNotTerminal(Refused, code="execution_not_terminal", retryable=True):
     """The run has not ended yet."""
 
-    code = "execution_not_terminal"
-    retryable = True
 
-
-class ExecutionNotReclaimable(Refused):
+class ExecutionNotReclaimable(Refused, code="execution_not_reclaimable"):
     """Only an active run whose lease expired or was revoked can be reclaimed."""
 
-    code = "execution_not_reclaimable"
 
-
-class MaxReplaysExhausted(Refused):
+class MaxReplaysExhausted(Refused, code="max_replays_exhausted"):
     """The run was rerun as often as its policy allows."""
 
-    code = "max_replays_exhausted"
 
-
-class FlowAlreadyTerminal(Refused):
+class FlowAlreadyTerminal(Refused, code="flow_already_terminal"):
     """The workflow has ended: rerun it to go on."""
 
-    code = "flow_already_terminal"
 
-
-class FlowSealed(Refused):
+class FlowSealed(Refused, code="flow_sealed"):
     """The workflow takes no more members, except from those that run in it."""
 
-    code = "flow_sealed"
 
-
-class ExecutionNotInFlow(Refused):
+class ExecutionNotInFlow(Refused, code="execution_not_in_flow"):
     """The run is not a member of this workflow."""
 
-    code = "execution_not_in_flow"
 
-
-class ExecutionAlreadyInFlow(Refused):
+class ExecutionAlreadyInFlow(Refused, code="execution_already_in_flow"):
     """The run is a member of another workflow, or was called by another run."""
 
-    code = "execution_already_in_flow"
 
-
-class CycleDetected(Refused):
+class CycleDetected(Refused, code="cycle_detected"):
     """Members would wait for each other."""
 
-    code = "cycle_detected"
 
-
-class SelfReferencingEdge(Refused):
+class SelfReferencingEdge(Refused, code="self_referencing_edge"):
     """A member cannot depend on itself."""
 
-    code = "self_referencing_edge"
 
-
-class StaleGraphRevision(Refused):
+class StaleGraphRevision(Refused, code="stale_graph_revision", retryable=True):
     """The workflow's graph has changed since this revision: read it again."""
 
-    code = "stale_graph_revision"
-    retryable = True
 
-
-class DependencyAlreadyExists(Refused):
+class DependencyAlreadyExists(Refused, code="dependency_already_exists"):
     """Another edge of the workflow has this id."""
 
-    code = "dependency_already_exists"
 
-
-class EdgeGroupPolicyFixed(Refused):
+class EdgeGroupPolicyFixed(Refused, code="edge_group_policy_already_fixed"):
     """Whether the member may start has been decided already."""
 
-    code = "edge_group_policy_already_fixed"
 
-
-class ReplayUpstreamsFirst(Refused):
+class ReplayUpstreamsFirst(Refused, code="replay_upstreams_first"):
     """A run that this one depends on did not succeed: rerun that one, and this one follows by itself."""
 
-    code = "replay_upstreams_first"
 
-
-class GrantAlreadyExists(Refused):
+class GrantAlreadyExists(Refused, code="grant_already_exists", retryable=True):
     """An unused grant for this run is still live."""
 
-    code = "grant_already_exists"
-    retryable = True
 
-
-class InvalidClaimGrant(Refused):
+class InvalidClaimGrant(Refused, code="invalid_claim_grant"):
     """There is no such grant for this worker: it was never issued, was used, or belongs to another worker."""
 
-    code = "invalid_claim_grant"
 
-
-class ClaimGrantExpired(Refused):
+class ClaimGrantExpired(Refused, code="claim_grant_expired"):
     """The grant ran out before it was used."""
 
-    code = "claim_grant_expired"
 
-
-class UseClaimResumed(Refused):
+class UseClaimResumed(Refused, code="use_claim_resumed_execution"):
     """The run continues an interrupted attempt: use a grant with purpose `resume`."""
 
-    code = "use_claim_resumed_execution"
 
-
-class NotAResumedExecution(Refused):
+class NotAResumedExecution(Refused, code="not_a_resumed_execution"):
     """The run has no interrupted attempt to continue: use a grant with purpose `claim`."""
 
-    code = "not_a_resumed_execution"
 
-
-class CapabilityMismatch(Refused):
+class CapabilityMismatch(Refused, code="capability_mismatch", retryable=True):
     """The worker lacks capabilities that the run requires."""
 
-    code = "capability_mismatch"
-    retryable = True
 
-
-class LaneNotAccepting(Refused):
+class LaneNotAccepting(Refused, code="lane_not_accepting", retryable=True):
     """The queue's state does not allow this: resume it with `flowfabric queue resume`."""
 
-    code = "lane_not_accepting"
-    retryable = True
 
-
-class RouteLimitExceeded(Refused):
+class RouteLimitExceeded(Refused, code="route_limit_exceeded"):
     """The queue already has the most distinct combinations of task and required capabilities (10,000)."""
 
-    code = "route_limit_exceeded"
 
-
-class InstanceReassigned(Refused):
+class InstanceReassigned(Refused, code="instance_reassigned"):
     """This worker instance is registered under another worker id."""
 
-    code = "instance_reassigned"
 
-
-class StreamClosed(Refused):
+class StreamClosed(Refused, code="stream_closed"):
     """The attempt's stream is closed: nothing can be appended."""
 
-    code = "stream_closed"
 
-
-class StaleOwnerCannotAppend(Refused):
+class StaleOwnerCannotAppend(Refused, code="stale_owner_cannot_append"):
     """Only the holder of the live lease can append to the stream."""
 
-    code = "stale_owner_cannot_append"
 
-
-class FrameSequenceGap(Refused):
+class FrameSequenceGap(Refused, code="frame_sequence_gap"):
     """Frame sequences count up by one: a frame before this one is missing."""
 
-    code = "frame_sequence_gap"
 
-
-class DocumentTooLarge(Refused):
+class DocumentTooLarge(Refused, code="summary_too_large"):
     """The summary document would grow past its bound."""
 
-    code = "summary_too_large"
 
-
-class ScheduleBusy(Refused):
+class ScheduleBusy(Refused, code="schedule_busy", retryable=True):
     """The schedule's last run still goes on."""
-
-    code = "schedule_busy"
-    retryable = True
 
 
 # Limits -----------------------------------------------------------------------------------------------------------
 
 
-class ScheduleLimitExceeded(Refused):
+class ScheduleLimitExceeded(Refused, code="schedule_limit_exceeded", status=429):
     """The namespace has as many schedules as it may have."""
 
-    code = "schedule_limit_exceeded"
-    http_status = 429
 
-
-class ResourceExhausted(Refused):
+class ResourceExhausted(Refused, code="resource_exhausted", status=429, retryable=True):
     """A bounded pool is full: try again shortly."""
 
-    code = "resource_exhausted"
-    http_status = 429
-    retryable = True
 
-
-class WorkerAtCapacity(Refused):
+class WorkerAtCapacity(Refused, code="worker_at_capacity", status=429, retryable=True):
     """The worker runs as many tasks as it may."""
 
-    code = "worker_at_capacity"
-    http_status = 429
-    retryable = True
+
+def _with_subclasses(kind: type[FlowFabricError]) -> list[type[FlowFabricError]]:
+    return [kind, *(each for child in kind.__subclasses__() for each in _with_subclasses(child))]
 
 
-def _collect(kind: type[FlowFabricError], found: dict[str, type[FlowFabricError]]) -> None:
-    found.setdefault(kind.code, kind)
-    for child in kind.__subclasses__():
-        _collect(child, found)
-
-
-def _by_code() -> Mapping[str, type[FlowFabricError]]:
-    found: dict[str, type[FlowFabricError]] = {}
-    _collect(FlowFabricError, found)
-    return found
-
-
-BY_CODE: Mapping[str, type[FlowFabricError]] = _by_code()
+BY_CODE: Mapping[str, type[FlowFabricError]] = {kind.code: kind for kind in _with_subclasses(FlowFabricError)}
 """Every error class by its code."""
 
 
