@@ -46,14 +46,9 @@ STORES: Final[Mapping[str, type]] = {
 """The Store protocol of each concept."""
 
 
-def _all() -> Mapping[str, Operation]:
-    found: dict[str, Operation] = {}
-    for concept, store in STORES.items():
-        found.update(collect(concept, store))
-    return found
-
-
-OPERATIONS: Final[Mapping[str, Operation]] = _all()
+OPERATIONS: Final[Mapping[str, Operation]] = {
+    name: each for concept, store in STORES.items() for name, each in collect(concept, store).items()
+}
 """Every operation by name, concept by concept in the order of declaration."""
 
 __all__ = ["OPERATIONS", "STORES", "Kind", "Operation", "Repeatable", "Route", "Scope"]

@@ -10,12 +10,12 @@ import json
 import re
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 
-from flowfabric.contract import ids
-from flowfabric.contract.command import Command, check_fields
+from flowfabric.contract import ids, limits
+from flowfabric.contract.command import Command, by
 from flowfabric.contract.errors import FenceRequired, InvalidInput, PartialFence
 from flowfabric.contract.ids import AttemptId, ExecutionId, Lane, LeaseId
 
@@ -94,6 +94,9 @@ class Payload(msgspec.Struct, frozen=True):
             ids.check_content_type(self.content_type)
 
 
+CheckedPayload = Annotated[Payload, partial(Payload.check, bytes_max=limits.PAYLOAD_BYTES_MAX)]
+
+
 class Fence(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """Proof of holding one particular lease: all three parts, or the call is refused.
 
@@ -116,15 +119,16 @@ class Fence(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
         ids.check_range(self.lease_epoch, "lease_epoch", 0, 2**53 - 1)
 
 
+CheckedFence = Annotated[Fence, by(Fence.check)]
+
+
 class HeldCommand(Command, frozen=True, kw_only=True):
     """A command that only the holder of a run's lease may give."""
 
     execution_id: ExecutionId
-    fence: Fence | None = None
+    fence: CheckedFence | None = None
 
     def check(self) -> None:
-        """Refuse malformed fields, and a missing fence."""
-        check_fields(self)
+        super().check()
         if self.fence is None:
             raise FenceRequired
-        self.fence.check()

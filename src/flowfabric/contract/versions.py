@@ -84,7 +84,6 @@ class VersionRetire(Command, frozen=True, kw_only=True):
     """False lets the version begin runs again."""
 
     def check(self) -> None:
-        """Refuse malformed fields."""
         super().check()
         if not is_version(self.version):
             raise InvalidInput(f"a version has {SHAPE}", field="version")

@@ -146,7 +146,7 @@ def shape_of(kind: type[msgspec.Struct], left_out: frozenset[str] = NOTHING, str
         inner, many = _unwrap(field.type)
         if inner is Payload:
             assert payload is None, "a struct holds one payload"
-            payload = _payload_fields(field.name, is_optional=field.type is not Payload)
+            payload = _payload_fields(field.name, is_optional=type(None) in typing.get_args(field.type))
             definitions.append((field.name, msgspec.Raw | msgspec.UnsetType, msgspec.UNSET))
             definitions.append((payload.encoded, str | msgspec.UnsetType, msgspec.UNSET))
             definitions.append(("content_type", str | msgspec.UnsetType, msgspec.UNSET))
