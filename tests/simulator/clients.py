@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import random
 import traceback
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from flowfabric import SubmitManyFailed
 from flowfabric.client.facade import Client
 from flowfabric.contract import budget, execution, quota, worker
 from flowfabric.contract.errors import FlowFabricError, OutcomeUnknown, Unavailable
@@ -27,10 +29,11 @@ from flowfabric.contract.payloads import Payload
 from flowfabric.contract.relations import CancellationPolicy
 from flowfabric.contract.states import CancelSource, LaneState, PublicState
 from flowfabric.contract.suspension import SuspensionResume
+from flowfabric.contract.versions import VersionRetire
 from tests.simulator import tasks
 from tests.simulator.cluster import Cluster
 from tests.simulator.history import History
-from tests.simulator.loop import Loop, now, pause
+from tests.simulator.loop import Loop, Process, now, pause
 from tests.simulator.network import Stores
 
 BY_OPERATOR = "by an operator"
@@ -61,6 +64,11 @@ async def persist(call: Callable[[], Awaitable[Any]]) -> Any:
     return await try_once(repeat())
 
 
+def _task_of(event: dict[str, Any]) -> Any:
+    names = ("delay", "deadline", "priority", "fairness_key", "quota")
+    return tasks.app(1).tasks[event["kind"]].using(**{name: event[name] for name in names if name in event})
+
+
 class Clients:
     def __init__(self, cluster: Cluster) -> None:
         stores = Stores(cluster.network, timeout_s=20.0)
@@ -71,10 +79,21 @@ class Clients:
         self._runs: dict[str, asyncio.Future[Any]] = defaultdict(Loop.current.create_future)
         """The client and the run of each submission; None if it was refused."""
         self._moments: dict[tuple[str, str, int], asyncio.Event] = defaultdict(asyncio.Event)
+        self._process = Process("service")
+        self._on_hard_limit = cluster.setup.get("on_hard_limit", "wait")
         History.current.on_note = self._hear
 
-    def _hear(self, event: str, run: str) -> None:
-        self._moments[run, event, History.current.count(run, f"note {event}")].set()
+    def _hear(self, note: Any) -> None:
+        self._moments[note.run, note.event, History.current.count(note.run, f"note {note.event}")].set()
+        if note.event == "token":
+            self._process.start(self._call_back(note))
+
+    async def _call_back(self, note: Any) -> None:
+        await pause(note.seconds)
+        value, began = f"message {History.current.count('', 'message')}", now()
+        signal = functools.partial(self.of[note.namespace].signal, note.token, value, idempotency_key=value)
+        if await persist(signal) is not None:
+            History.current.note("signalled", note.run, name=note.name, value=value, began=began, key=value)
 
     async def create_limits(self) -> None:
         """Create the quota and the budget that tasks name, where they are missing."""
@@ -84,7 +103,10 @@ class Clients:
                 namespace=namespace, quota_id="gate", max_running=tasks.MAX_RUNNING["gated"]
             )
             tokens = budget.BudgetCreate(
-                namespace=namespace, budget_id="tokens", hard={"tokens": tasks.BUDGET}
+                namespace=namespace,
+                budget_id="tokens",
+                hard={"tokens": tasks.BUDGET},
+                on_hard_limit=self._on_hard_limit,
             )
             await persist(lambda: stores.quota.create(gate))  # noqa: B023 -- awaited here
             await persist(lambda: stores.budget.create(tokens))  # noqa: B023 -- awaited here
@@ -102,12 +124,21 @@ class Clients:
         )
 
     async def _submit(self, event: dict[str, Any]) -> None:
-        options = {name: event[name] for name in ("delay", "deadline") if name in event}
-        task = (
-            tasks.app(1).tasks[event["kind"]].using(idempotency_key=event.get("key", event["id"]), **options)
-        )
+        task = _task_of(event).using(idempotency_key=event.get("key", event["id"]))
         arguments = {name: event[name] for name in ("plan", "tenant") if name in event}
         await self._send(event, lambda client: client.submit(task, **arguments))
+
+    async def _submit_many(self, event: dict[str, Any]) -> None:
+        arguments = [{"plan": plan} for plan in (event["plan"], *event["plans"])]
+        keys = [f"many {event['id']} {n}" for n in range(len(arguments))]
+
+        async def submit(client: Client) -> Any:
+            try:
+                return (await client.submit_many(_task_of(event), arguments, keys=keys, chunk=2))[0]
+            except SubmitManyFailed as failed:
+                raise failed.exceptions[-1] from None
+
+        await self._send(event, submit)
 
     async def _submit_workflow(self, event: dict[str, Any]) -> None:
         app = tasks.app(1)
@@ -259,6 +290,7 @@ class NamespaceOperator:
 
     def __init__(self, client: Client, namespace: Any) -> None:
         self.schedules, self.stores, self.namespace = client.schedules, client.stores, namespace
+        self.quotas = client.quotas
 
     async def _set_queue(self, state: LaneState) -> None:
         await self.stores.lane.set_state(LaneSetState(lane="default", state=state))
@@ -275,6 +307,15 @@ class NamespaceOperator:
 
     async def resume_queue(self, *_: Any) -> None:
         await self._set_queue(LaneState.ACTIVE)
+
+    async def limit_queue(self, chance: random.Random, _: Any) -> None:
+        await self.quotas.set("lane:default", max_running=chance.choice([1, 3]))
+
+    async def retire_version(self, chance: random.Random, _: Any) -> None:
+        version, retired = chance.choice("112"), chance.random() < 0.7
+        await self.stores.worker.retire_version(
+            VersionRetire(namespace=self.namespace, version=version, retired=retired)
+        )
 
     async def change_quota(self, chance: random.Random, _: Any) -> None:
         await self.stores.quota.change(

@@ -17,6 +17,7 @@ from flowfabric.server.settings import ServerSettings
 from flowfabric.worker import Worker
 from flowfabric.worker.link import Source
 from tests.simulator import lateness, tasks
+from tests.simulator.embedded import Embedded
 from tests.simulator.loop import Loop, Process
 from tests.simulator.machine import Machine
 from tests.simulator.network import Network, Stores
@@ -30,14 +31,16 @@ RESTART_S = 0.5
 class Cluster:
     """With a `url`, servers open that store, and `store` is not used."""
 
-    def __init__(self, seed: str, url: str | None, namespaces: Sequence[str], servers: int) -> None:
+    def __init__(self, seed: str, url: str | None, namespaces: Sequence[str], setup: dict[str, Any]) -> None:
         self.url = url
         self.store = Store(seed)
         self.network = Network(seed)
         self.namespaces = namespaces
-        self._server_count = servers
+        self.setup = setup
+        """`servers`, `versions`, `embedded` and `on_hard_limit`, where they differ from the usual."""
         self.servers: dict[int, Process] = {}
         self.workers: dict[int, Machine] = {}
+        self.embedded_claims: dict[Any, None] = {}
         self.version = 1
         """Of the code that new workers have."""
         self.server_restart_s = RESTART_S
@@ -49,17 +52,22 @@ class Cluster:
     async def start(self) -> None:
         self.backend = await backends.connect(self.url) if self.url else self.store.open(has_faults=False)
         self.network.capabilities = replace(await self.backend.capabilities(), accepts=tuple(ACCEPTED))
-        await asyncio.gather(*map(self._start_server, range(self._server_count)))
+        await asyncio.gather(*map(self._start_server, range(self.setup.get("servers", 2))))
         for slot, namespace in enumerate([*self.namespaces, *["default"] * (WORKERS - 1)]):
             self._start_worker(slot, namespace)
+
+    async def _open_store(self) -> Any:
+        if self.url:
+            return await backends.connect(self.url)
+        backend = self.store.open()
+        lateness.watch_timers(backend, self.store)
+        return backend
 
     def _start_server(self, slot: int) -> asyncio.Task[None]:
         process = self.servers[slot] = Process(f"server{slot}.{next(self._numbers)}")
 
         async def serve() -> None:
-            backend = await backends.connect(self.url) if self.url else self.store.open()
-            if not self.url:
-                lateness.watch_timers(backend, self.store)
+            backend = await self._open_store()
             await Engine(backend, after_outage=True).start()
             self.network.servers[process] = Application(backend, ServerSettings())
 
@@ -73,25 +81,30 @@ class Cluster:
         if not self.replaces_workers:
             return
         machine = self.workers[slot] = Machine(f"worker{slot}.{next(self._numbers)}", tasks.app(self.version))
+        machine.is_embedded = slot < self.setup.get("embedded", 0)
+        suffix = f":v-{self.version}" if self.setup.get("versions") else ""
 
         async def connect() -> Stores:
             return Stores(self.network)
 
         async def work() -> None:
+            backend = await self._open_store() if machine.is_embedded else None
             machine.worker = Worker(
-                await connect(),
+                Embedded(backend, self.embedded_claims) if backend else await connect(),
                 machine.app,
                 worker_id=f"worker{slot}",
-                instance=machine.name,
+                instance=machine.name + suffix,
                 namespace=namespace,
                 concurrency=6,
-                stores_factory=connect,
+                stores_factory=None if backend else connect,
                 source=Source(),
                 lease_ttl=10,
                 liveness_ttl=20,
                 drain_timeout=5,
             )
             await machine.worker.run()
+            if backend:
+                await backend._admissions.close()
             machine.die()
 
         machine.on_death += [

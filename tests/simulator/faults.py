@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
 from tests.simulator.cluster import Cluster
-from tests.simulator.history import Fault, History
-from tests.simulator.loop import Loop, Process, now, pause
+from tests.simulator.history import History
+from tests.simulator.loop import Loop, Process, pause
 
 OUTAGE_MAX_S = 8
 
@@ -49,8 +49,17 @@ async def _freeze(process: Process, chance: random.Random, seconds: float) -> No
     process.thaw()
 
 
+@contextlib.contextmanager
+def _any_worker(cluster: Cluster, chance: random.Random, like: str) -> Iterator[Any]:
+    """Choose a worker. The fault of an embedded one also counts as that of a server."""
+    machine = _any(chance, cluster.workers)
+    with History.current.during(like) if machine.is_embedded else contextlib.nullcontext():
+        yield machine
+
+
 async def kill_worker(cluster: Cluster, chance: random.Random, seconds: float) -> None:
-    await _kill(_any(chance, cluster.workers), chance)
+    with _any_worker(cluster, chance, "kill_server") as machine:
+        await _kill(machine, chance)
 
 
 async def kill_children(cluster: Cluster, chance: random.Random, seconds: float) -> None:
@@ -67,7 +76,8 @@ def _drain(machine: Any) -> None:
 
 
 async def freeze_worker(cluster: Cluster, chance: random.Random, seconds: float) -> None:
-    await _freeze(_any(chance, cluster.workers), chance, seconds)
+    with _any_worker(cluster, chance, "freeze_server") as machine:
+        await _freeze(machine, chance, seconds)
 
 
 async def cut_worker(cluster: Cluster, chance: random.Random, seconds: float) -> None:
@@ -83,6 +93,12 @@ async def deploy(cluster: Cluster, chance: random.Random, seconds: float) -> Non
     for machine in tuple(cluster.workers.values()):
         _drain(machine)
         await pause(seconds / len(cluster.workers))
+
+
+async def canary(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    """Replace one worker by one with changed code."""
+    cluster.version = 2
+    _drain(_any(chance, cluster.workers))
 
 
 async def kill_server(cluster: Cluster, chance: random.Random, seconds: float) -> None:
@@ -105,7 +121,9 @@ async def slow_network(cluster: Cluster, chance: random.Random, seconds: float) 
 
 
 async def wrong_worker_clock(cluster: Cluster, chance: random.Random, seconds: float) -> None:
-    await _set_for(seconds, _any(chance, cluster.workers), skew_s=chance.choice([-3_600, 3_600]))
+    machine = _any(chance, cluster.workers)
+    if not machine.is_embedded or cluster.url:  # processes that share a file share a clock
+        await _set_for(seconds, machine, skew_s=chance.choice([-3_600, 3_600]))
 
 
 async def wrong_server_clock(cluster: Cluster, chance: random.Random, seconds: float) -> None:
@@ -148,7 +166,7 @@ async def failover(cluster: Cluster, chance: random.Random, seconds: float) -> N
 Cause = Callable[[Cluster, random.Random, float], Awaitable[None]]
 
 ON_ANY_STORE: tuple[Cause, ...] = (
-    *(kill_worker, kill_children, stop_worker, freeze_worker, cut_worker, deploy),
+    *(kill_worker, kill_children, stop_worker, freeze_worker, cut_worker, deploy, canary),
     *(kill_server, freeze_server, lossy_network, slow_network, wrong_worker_clock),
 )
 ON_SIMULATED_STORE: tuple[Cause, ...] = (
@@ -160,11 +178,9 @@ FAULTS = {each.__name__: each for each in (*ON_ANY_STORE, *ON_SIMULATED_STORE)}
 
 async def cause(cluster: Cluster, event: dict[str, Any]) -> None:
     """Cause the fault of an event at its time, and return when it is over."""
-    name, faults = event["fault"], History.current.faults
+    name = event["fault"]
     if cluster.url and FAULTS[name] in ON_SIMULATED_STORE:
         return
     await pause(event["t"])
-    index = len(faults)
-    faults.append(Fault(name, now(), float("inf")))
-    await FAULTS[name](cluster, random.Random(event["x"]), event["seconds"])
-    faults[index] = faults[index]._replace(ended=now())
+    with History.current.during(name):
+        await FAULTS[name](cluster, random.Random(event["x"]), event["seconds"])

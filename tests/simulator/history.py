@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import traceback
 from collections import Counter, defaultdict
@@ -56,13 +57,14 @@ class History(logging.Handler):
         self.notes: dict[str, list[Any]] = defaultdict(list)
         self.faults: list[Fault] = []
         self.lines: list[tuple[float, str]] = []
+        self.warnings: list[str] = []
         self.violations: list[dict[str, Any]] = []
         self.counts: Counter[tuple[str, str]] = Counter()
-        self.on_note: Callable[[str, str], None] = lambda event, run: None
+        self.on_note: Callable[[Any], None] = lambda note: None
 
     def note(self, event: str, run: str, **fields: Any) -> None:
         self.notes[event].append(SimpleNamespace(event=event, run=run, t=now(), by=PROCESS.get(), **fields))
-        self.on_note(event, run)
+        self.on_note(self.notes[event][-1])
 
     def count(self, run: str, name: str) -> int:
         """Count one more of something in a run, and return its number."""
@@ -78,6 +80,13 @@ class History(logging.Handler):
     def requested(self, *names: str) -> list[Any]:
         return [command for _, name, command in self.requests if name in names]
 
+    @contextlib.contextmanager
+    def during(self, fault: str) -> Iterator[None]:
+        index = len(self.faults)
+        self.faults.append(Fault(fault, now(), float("inf")))
+        yield
+        self.faults[index] = self.faults[index]._replace(ended=now())
+
     def had(self, *names: str, since: float = 0.0) -> bool:
         """Whether one of these faults was in effect at any time from `since` on."""
         return any(fault.name in names and fault.ended >= since for fault in self.faults)
@@ -87,6 +96,8 @@ class History(logging.Handler):
         if record.exc_info:
             line += "\n" + "".join(traceback.format_exception(*record.exc_info))[-2_000:]
         self.lines.append((now(), line))
+        if record.levelno >= logging.WARNING:
+            self.warnings.append(line)
         if "_GatheringFuture" not in line and any(word in line for word in CRASHES):
             self.violate("a crash is logged", line)
 

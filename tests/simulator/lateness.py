@@ -50,6 +50,7 @@ async def watch_queues(cluster: Any) -> None:
     while True:
         await pause(LATE_S)
         claims = [each for each in cluster.network.exchanges if each.operation.name == "lease.claim"]
+        claims += [each for each in cluster.embedded_claims if each.sender.is_running]
         pairs = []
         for info in (await cluster.backend.execution.list(waiting)).executions:
             fitting = [each for each in claims if _fits(each.command, info)]

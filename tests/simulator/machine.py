@@ -27,6 +27,8 @@ class Machine(Process):
         super().__init__(name)
         self.app = app
         self.worker: Any = None
+        self.is_embedded = False
+        """Its worker opens the store itself, and runs timers like a server."""
         self.children: list[Child] = []
         self.is_place_taken = False
         """An attempt runs that wants to be alone on its machine."""

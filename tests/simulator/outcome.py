@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from flowfabric import Client
 from flowfabric.contract import limits
 from flowfabric.contract.attempt import AttemptList
 from flowfabric.contract.budget import BudgetList
@@ -26,6 +27,8 @@ class Run:
     result: Any
     attempts: list[Any]
     lease_events: list[Any]
+    frames: list[Any]
+    """Of all attempts, if it has streamed."""
 
     @property
     def state(self) -> str:
@@ -121,8 +124,13 @@ async def _all(read: Any, command: Any, field: str, **filters: Any) -> list[Any]
             return found
 
 
+async def _frames(backend: Any, run: str) -> list[Any]:
+    return [frame async for frame in Client(backend).run(run).stream(follow=False)]
+
+
 async def read_outcome(cluster: Any, history: History) -> Outcome:
     backend, outcome = cluster.backend, Outcome(history, has_own_clock=bool(cluster.url))
+    streamed = {note.run for note in history.notes["streamed"]}
     for info in await list_runs(backend):
         run = {"execution_id": info.execution_id}
         has_ended = info.public_state in TERMINAL_STATES
@@ -132,6 +140,7 @@ async def read_outcome(cluster: Any, history: History) -> Outcome:
                 await backend.execution.read_result(ExecutionReadResult(**run)) if has_ended else None,
                 await _all(backend.attempt.list, AttemptList, "attempts", **run),
                 (await backend.lease.history(LeaseHistory(**run, limit=1_000))).events,
+                await _frames(backend, info.execution_id) if info.execution_id in streamed else [],
             )
         except ExecutionNotFound:
             continue

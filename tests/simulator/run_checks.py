@@ -8,7 +8,7 @@ from datetime import datetime
 from itertools import pairwise
 from typing import Any
 
-from flowfabric.contract.relations import FLOW_LANE
+from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG
 from flowfabric.contract.states import TERMINAL_STATES
 from tests.simulator.clients import BY_OPERATOR
 from tests.simulator.history import History
@@ -79,13 +79,15 @@ def check_steps(outcome: Outcome, history: History) -> None:
 def check_values(outcome: Outcome, history: History) -> None:
     """A task gets the same values at each start."""
     latest: dict[tuple[str, str, int], Any] = {}
+    delayed = {(note.run, note.start) for note in history.notes["delays"]}
     for note in history.notes["got"]:
         was = latest.setdefault((note.run, note.name, note.life), note)
         if note.epoch < was.epoch:
             continue
         latest[note.run, note.name, note.life] = note
-        # A failure is final only once the task has gone on; else the next attempt tries again.
-        is_open = "failed" in str(was.value) and was.attempt != note.attempt
+        # A failure is final only once the task has gone on; else the next attempt tries again, as after a delay.
+        is_again = was.attempt != note.attempt or (was.run, was.start) in delayed
+        is_open = "failed" in str(was.value) and is_again
         if was.value != note.value and not is_open and outcome.is_one_story(note.run):
             history.violate(f"a value changes: {note.name.rstrip('m0123456789.')}", (was, note), note.run)
 
@@ -187,11 +189,17 @@ def check_undoing(outcome: Outcome, history: History) -> None:
             if note.name not in names[note.run][event]:
                 names[note.run][event].append(note.name)
     submitted = _submitted_by_tasks(history)
+    # An operator who cancels many runs may hit one that undoes.
+    is_called_off = any(
+        each.action == "cancel" for each in history.requested("execution.change_many")
+    ) and any(UNDOES_TAG in run.info.tags and run.state == "cancelled" for run in outcome.runs.values())
     for run, of_run in names.items():
         promised, undone = of_run["promised"], of_run["undone"]
         is_to_be_undone = _is_to_be_undone(outcome, submitted, run)
         if is_to_be_undone is False and undone:
             history.violate("a successful run is undone", undone, run)
+        elif is_called_off:
+            continue
         elif is_to_be_undone and not set(promised) <= set(undone) <= set(of_run["promising"]):
             history.violate("not all is undone", dict(of_run), run)
         elif is_to_be_undone:

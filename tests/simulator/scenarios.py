@@ -21,6 +21,7 @@ SECONDS, SUBMISSIONS = 40, 16
 ITEMS = {
     **{"step": 6, "gather": 1, "race": 2, "first": 1, "sleep": 2, "wait": 2, "inbox": 1},
     **{"stream": 1, "spend": 1, "fail": 2, "anew": 1, "call": 5},
+    **{"within": 1, "group": 1, "callback": 1, "delay": 1, "progress": 1, "back_off": 1},
 }
 FREQUENT = {"cancel": 5, "rerun": 5, "signal": 6, "deadline": 3, "unblock": 2, "revoke": 2, "resume_queue": 2}
 MOMENTS = ("start", "start", "end", "end", "end", "did", "begin", "returns", "got", "undoing")
@@ -46,9 +47,13 @@ def draw(seed: str) -> list[Event]:
         ]
     if chance.random() < 0.85:
         events += _faults(random.Random(f"{seed}/faults"))
-    if chance.random() < 0.25:  # no other server's writes cover up a lost wake-up
-        events.append({"act": "one_server"})
-    return events
+    setups = [
+        (0.25, {"servers": 1}),  # no other server's writes cover up a lost wake-up
+        (0.3, {"versions": True}),
+        (0.3, {"embedded": chance.choice([1, 2, 4])}),
+        (0.3, {"on_hard_limit": chance.choice(["fail", "ask"])}),
+    ]
+    return events + [{"act": "set_up", **setup} for share, setup in setups if chance.random() < share]
 
 
 def _some(chance: random.Random, names: Iterable[str], share: float) -> list[str]:
@@ -108,6 +113,11 @@ class _Drawer:
             join = chance.choice(["all", "first", "quorum", "outcomes", "chain"])
             return event | {"act": "submit_workflow", "plans": plans, "join": join}
         event |= self.maybe(0.5, tenant="ab") | self.maybe(0.2, delay=[1, 3, 8])
+        event |= self.maybe(0.2, priority=[1, 50]) | self.maybe(0.2, fairness_key="xy")
+        if "quota" not in OPTIONS[event["kind"]]:
+            event |= self.maybe(0.1, quota=["gate"])
+        if chance.random() < 0.08:
+            return event | {"act": "submit_many", "plans": [self.plan(2, "m0."), self.plan(2, "m1.")]}
         return event | self.maybe(0.15, deadline=[2, 5, 10, 20]) | self.maybe(0.1, key=["r0", "r1", "r2"])
 
     def actions(self, submission: Event, names: list[str]) -> list[Event]:
@@ -155,10 +165,10 @@ class _Drawer:
                 item |= maybe(0.4, undo=["before", "after"], local=[0, 1])
                 item |= maybe(0.15, failures=[1, 2], catch=[0, 1])
                 item |= maybe(0.2, retries=[3], backoff=[1, 3], timeout=[None, 2])
-            case "gather" | "first":
-                inner = ["step", "step", "step", "wait", "call"] if depth < 2 else ["step"]
+            case "gather" | "first" | "within" | "group":
+                inner = ["step"] * 4 + ["wait", "call", "sleep"] * (depth < 2 and do != "within")
                 item["items"] = [self.item(chance.choice(inner), f"{place}.{n}", depth) for n in range(2)]
-                item |= maybe(do == "first", timeout=[1, 2, 3])
+                item |= maybe(do in ("first", "within"), timeout=[1, 2, 3])
             case "race":
                 item["items"] = [
                     {"do": "step", "name": f"race{place}.{n}", "catch": 1}
@@ -166,7 +176,9 @@ class _Drawer:
                     for n in range(3)
                 ]
                 item |= maybe(1, first=[0, 1]) | maybe(0.6, timeout=[1, 2, 3])
-            case "sleep":
+            case "callback":
+                item |= maybe(1, seconds=[0, 0, 1, 3], timeout=[2, 10])
+            case "sleep" | "delay" | "back_off":
                 item |= maybe(1, seconds=[1, 2, 3, 5])
             case "wait":
                 item |= maybe(0.2, signers=[2]) | maybe(0.6, timeout=[1, 2, 5, 10])
@@ -179,8 +191,8 @@ class _Drawer:
             case "fail":
                 item |= maybe(0.6, times=[1, 2])
             case "call":
-                item |= maybe(1, how=["call", "call", "map", "race", "submit"], catch=[0, 1])
-                count = chance.randint(1, 3) if item["how"] == "map" else 1
+                item |= maybe(1, how=["call", "call", "map", "race", "submit", "workflow"], catch=[0, 1])
+                count = chance.randint(1, 3) if item["how"] in ("map", "workflow") else 1
                 item["kinds"] = chance.choices(self.kinds, k=2 if item["how"] == "race" else 1)
                 item["plans"] = [self.plan(depth + 1, f"{place}.{n}.") for n in range(count)]
         return item

@@ -25,7 +25,7 @@ from flowfabric.contract.execution_changes import ExecutionUnblock
 from flowfabric.contract.lane import LaneSetState
 from flowfabric.contract.states import TERMINAL_STATES, LaneState
 from flowfabric.contract.suspension import SuspensionList
-from tests.simulator import faults, lateness, limit_checks, planting, run_checks, store_checks
+from tests.simulator import faults, lateness, limit_checks, planting, run_checks, store_checks, task_checks
 from tests.simulator.clients import Clients, try_once
 from tests.simulator.cluster import Cluster
 from tests.simulator.history import History
@@ -42,6 +42,8 @@ RETENTION_TO_UNDO_MS = 3_600_000
 """Instead of a week, so that a simulation sees the end of it."""
 RETENTION_OVER_S = 4_800
 CPU_MAX_S = 120
+ANSWERED = ("wait", "inbox", "callback", "budget")
+"""The waits that need an answer from outside."""
 
 
 class Case(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -101,9 +103,10 @@ def _interrupt(_: int, frame: Any) -> None:
 class Simulation:
     def __init__(self, case: Case) -> None:
         self.history = History()
-        self.events = [event for event in case.events if event["act"] != "one_server"]
+        self.events = [event for event in case.events if event["act"] != "set_up"]
+        setup = {name: event[name] for event in case.events if event["act"] == "set_up" for name in event}
         namespaces = sorted({"default", *(event.get("namespace", "default") for event in case.events)})
-        self.cluster = Cluster(case.seed, case.url, namespaces, 2 if self.events == case.events else 1)
+        self.cluster = Cluster(case.seed, case.url, namespaces, setup)
         self.clients = Clients(self.cluster)
         self.busy_s, self.runs = 0.0, 0
 
@@ -139,6 +142,7 @@ class Simulation:
             stores = client.stores
             ample = BudgetChange(namespace=namespace, budget_id="tokens", hard={"tokens": 1_000_000})
             await try_once(client.schedules.delete("tick"))
+            await try_once(client.quotas.set("lane:default", max_running=1_000))
             await stores.budget.change(ample)
             await stores.lane.set_state(LaneSetState(lane="default", state=LaneState.ACTIVE))
 
@@ -177,7 +181,7 @@ class Simulation:
             if isinstance(waiting.condition, TimeoutOnly):
                 continue
             run = client.run(waiting.execution_id)
-            for key in (each.key for each in waiting.waitpoints if each.key.startswith(("wait", "inbox"))):
+            for key in (each.key for each in waiting.waitpoints if each.key.startswith(ANSWERED)):
                 for name in ("xenia", "yann"):
                     if await try_once(run.approve(key, by=name)) is None:
                         await try_once(run.signal(key, "the end"))
@@ -192,7 +196,7 @@ class Simulation:
                 await try_once(self.clients.of["default"].run(root).cancel("too many retries"))
 
     async def _check(self, outcome: Outcome) -> None:
-        for check in (*run_checks.CHECKS, *limit_checks.CHECKS):
+        for check in (*run_checks.CHECKS, *task_checks.CHECKS, *limit_checks.CHECKS):
             check(outcome, self.history)
         await store_checks.check_store(self.cluster, self.history)
 

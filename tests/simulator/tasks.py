@@ -7,6 +7,7 @@ and plain tasks; in a plain task none of its coroutines ever suspends.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import inspect
 from collections.abc import Coroutine
@@ -37,6 +38,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "brief": {**_RETRIES, "keep": "5s"},
     "trimmed": {**_RETRIES, "stream": StreamPolicy(retention_maxlen=3, retention_ttl_ms=2_000)},
     "threaded": {**_RETRIES, "max_running": MAX_RUNNING["threaded"], "timeout": "8s"},
+    "aside": {**_RETRIES, "queue": "side"},
     "isolated": {**_RETRIES, "process": True},
 }
 
@@ -58,6 +60,11 @@ def app(version: int) -> App:
     return made
 
 
+def _cut(item: Item) -> list[Item]:
+    """Return the branches of an item that may cancel them."""
+    return [each | {"may_be_cut": 1} for each in item["items"]]
+
+
 def _blocking(work: Coroutine[Any, Any, Any]) -> Any:
     try:
         work.send(None)
@@ -71,15 +78,15 @@ async def _result(called: Any) -> Any:
     return await called if inspect.isawaitable(called) else called
 
 
-async def effect(run: str, name: str, seconds: float, failures: int, epoch: int, names: list[str]) -> str:
+async def effect(run: str, item: Item, epoch: int, names: list[str]) -> str:
     """The function of a step: it takes a while, fails the first times, and returns another value each time."""
-    history = History.current
+    history, name = History.current, item["name"]
     number = history.count(run, name)
     history.note("begin", run, name=name, epoch=epoch, names=names)
-    await pause(seconds)
-    if number <= failures:
+    await pause(item["seconds"])
+    if number <= item.get("failures", 0):
         raise ConnectionError("no answer")
-    history.note("did", run, name=name)
+    history.note("did", run, name=name, epoch=epoch, may_be_cut="may_be_cut" in item or item.get("timeout"))
     return f"{name}#{number}"
 
 
@@ -128,6 +135,9 @@ class Interpreter:
                 self.note("got", name=item["name"], value=values[-1])
             self.note("returns", value=values)
             return values
+        except Exception as error:
+            self.note("raises", error=error)
+            raise
         finally:
             self.note("end")
 
@@ -144,7 +154,7 @@ class Interpreter:
             limit = {} if is_blocking else {"timeout": item.get("timeout")}
             steps = ctx.using(retries=item["retries"], backoff=f"{item['backoff']}s", **limit)
         names = [name] if self.version == 1 else [f"{name}-renamed", name]
-        arguments = ctx.execution_id, name, item["seconds"], item.get("failures", 0), ctx.fencing_token, names
+        arguments = ctx.execution_id, item, ctx.fencing_token, names
         renamed = {"formerly": name} if self.version > 1 else {}
         try:
             function = blocking_effect if is_blocking else effect
@@ -188,7 +198,7 @@ class Interpreter:
         """Return the result of the first of several steps, or of all that came in time."""
         if self.is_plain:
             return await self.do_gather(item)
-        steps = [asyncio.create_task(self.do(each)) for each in item["items"]]
+        steps = [asyncio.create_task(self.do(each)) for each in _cut(item)]
         until = asyncio.FIRST_COMPLETED if item["first"] else asyncio.ALL_COMPLETED
         try:
             done, _ = await asyncio.wait(steps, timeout=item.get("timeout"), return_when=until)
@@ -200,8 +210,53 @@ class Interpreter:
     async def do_first(self, item: Item) -> Any:
         if self.is_plain:
             return await self.do_gather(item)
-        branches = {f"branch{n}": self.do(each) for n, each in enumerate(item["items"])}
+        branches = {f"branch{n}": self.do(each) for n, each in enumerate(_cut(item))}
         return list(await self.ctx.first(item["name"], **branches, late=item["timeout"]))
+
+    async def do_within(self, item: Item) -> Any:
+        """Return the results of the steps that end within a time limit, one after the other."""
+        if self.is_plain:
+            return await self.do_gather(item)
+        values = []
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(item["timeout"]):
+                for each in _cut(item):
+                    values.append(await self.do(each))
+        return values
+
+    async def do_group(self, item: Item) -> Any:
+        if self.is_plain:
+            return await self.do_gather(item)
+        async with asyncio.TaskGroup() as group:
+            branches = [group.create_task(self.do(each)) for each in _cut(item)]
+        return [each.result() for each in branches]
+
+    async def do_delay(self, item: Item) -> None:
+        if History.current.count(self.ctx.execution_id, item["name"]) == 1:
+            self.note("delays")
+            await _result(self.ctx.delay(item["seconds"]))
+
+    async def do_progress(self, item: Item) -> None:
+        await _result(self.ctx.progress(50, item["name"]))
+
+    async def do_back_off(self, item: Item) -> None:
+        if History.current.count(self.ctx.execution_id, item["name"]) == 1:
+            await _result(self.ctx.back_off(item["seconds"]))
+
+    async def do_callback(self, item: Item) -> Any:
+        """Hand a token to an outside service, which answers after a while."""
+        ctx, name = self.ctx, item["name"]
+        self.note("waits", name=name, timeout=item["timeout"])
+        callback = await _result(ctx.callback(name, timeout=item["timeout"]))
+
+        async def send() -> None:
+            self.note("token", name=name, token=callback.token, seconds=item["seconds"])
+
+        await _result(ctx.step(f"send {name}", (lambda: _blocking(send())) if self.is_plain else send))
+        try:
+            return (await _result(callback.wait())).value
+        except SignalTimeout:
+            return "late"
 
     async def do_sleep(self, item: Item) -> None:
         self.note("sleeps", name=item["name"], seconds=item["seconds"])
@@ -209,6 +264,8 @@ class Interpreter:
 
     async def do_wait(self, item: Item) -> Any:
         wait = functools.partial(self.ctx.wait_for_signal, item["name"], timeout=item.get("timeout"))
+        if "signers" not in item:
+            self.note("waits", name=item["name"], timeout=item.get("timeout"))
         try:
             if "signers" not in item:
                 return (await _result(wait())).value
@@ -220,6 +277,7 @@ class Interpreter:
 
     async def do_inbox(self, item: Item) -> Any:
         inbox, messages = self.ctx.inbox(item["name"]), []
+        self.note("waits", name=item["name"], timeout=item["timeout"])
         for _ in range(item["count"]):
             try:
                 messages.append((await _result(inbox.get(timeout=item["timeout"]))).value)
@@ -238,8 +296,15 @@ class Interpreter:
                     return ["failed" if isinstance(each, StepFailed) else each for each in found]
                 case "race":
                     return await _result(ctx.race(tasks, plan=plans[0]))
+                case "workflow":
+                    flow = app(self.version).workflow("workflow")
+                    parts = [flow.add(task.using(name=f"part{n}"), plan=each) for n, each in enumerate(plans)]
+                    plan = [{"do": "give", "name": "input", "value": [part.result for part in parts]}]
+                    last = flow.add(app(self.version).tasks["simple"].using(name="last"), plan=plan)
+                    return await _result(ctx.call(last))
                 case "submit":
-                    return str((await _result(ctx.submit(task, plan=plans[0]))).id)
+                    run = await _result(ctx.submit(task, plan=plans[0]))
+                    return run if self.is_plain else run.id
                 case _:
                     return await _result(ctx.call(task, plan=plans[0]))
         except StepFailed:
@@ -250,6 +315,7 @@ class Interpreter:
     async def do_stream(self, item: Item) -> None:
         for number in range(item["count"]):
             await _result(self.ctx.stream([item["name"], number]))
+            self.note("streamed", value=[item["name"], number])
         if item["flush"]:
             await _result(self.ctx.flush())
 

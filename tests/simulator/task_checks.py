@@ -1,0 +1,181 @@
+"""Promises to the code of a task, checked on the whole history. A check's docstring states its promise."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from itertools import pairwise
+from typing import Any
+
+from flowfabric import PermanentError, StepFailed
+from flowfabric.contract.errors import Refused
+from flowfabric.contract.relations import UNDOES_TAG
+from tests.simulator.history import History
+from tests.simulator.outcome import Outcome
+
+HARMLESS_FAULTS = ("lost_wakeups", "wrong_worker_clock")
+STEP_ERRORS = {
+    "ConnectionError",
+    "TimeoutError",
+    "BudgetExhausted",
+    "TaskFailed",
+    "TaskExpired",
+    "TaskCancelled",
+}
+CATEGORIES = {
+    "handler_error",
+    "permanent_error",
+    "member_failed",
+    "attempt_timeout",
+    "budget_exhausted",
+    "process_lost",
+    "task_expired",
+    "task_cancelled",
+    "",
+}
+
+
+def _is_calm(history: History) -> bool:
+    """Whether no fault and no operator has taken a lease away."""
+    has_faults = any(fault.name not in HARMLESS_FAULTS for fault in history.faults)
+    return not has_faults and not history.requested("worker.mark_dead", "execution.change_many")
+
+
+def check_paid_work(outcome: Outcome, history: History) -> None:
+    """A step that has ended does not run again if its worker then reported a wait or a failure."""
+    reported = {}
+    for call in history.called("suspension.suspend", "execution.delay", "execution.fail"):
+        is_cut = getattr(call.command, "category", "") in ("attempt_timeout", "process_lost")
+        if call.is_ok and call.command.fence and not is_cut:
+            reported.setdefault((call.command.execution_id, call.command.fence.lease_epoch), call.began)
+    done = {
+        (note.run, note.name): note
+        for note in reversed(history.notes["did"])
+        if not note.may_be_cut
+        and note.t < reported.get((note.run, note.epoch), 0) < (note.by.died_at or float("inf"))
+    }
+    for note in history.notes["begin"]:
+        was = done.get((note.run, note.name))
+        if was is not None and note.epoch > was.epoch and outcome.is_one_story(note.run):
+            history.violate("a finished step runs again", (was, note), note.run)
+
+
+def check_once(outcome: Outcome, history: History) -> None:
+    """A call has one child. Where nothing has failed, nothing is undone twice."""
+    children = defaultdict(set)
+    for call in history.called("flow.call"):
+        if call.is_ok and call.command.name != "undo":
+            children[call.command.execution_id, call.command.name].add(call.reply.child_id)
+    began_anew = {note.run for note in history.notes["start"] if note.life}
+    for (run, name), ids in children.items():
+        if len(ids) > 1 and outcome.is_one_story(run) and run not in began_anew:
+            history.violate("a call has two children", (name, sorted(ids)), run)
+    undone = Counter((note.run, note.name) for note in history.notes["undone"])
+    for (run, name), count in undone.items() if _is_calm(history) else ():
+        above = (each.info.execution_id for each in outcome.lineage(run))
+        if count > 1 and all(map(outcome.is_one_story, (run, *above))):
+            history.violate("a step is undone twice", name, run)
+
+
+def check_timeouts(outcome: Outcome, history: History) -> None:
+    """A wait does not time out early, nor if its answer was acknowledged in time."""
+    began: dict[tuple[str, str], Any] = {}
+    for note in history.notes["waits"]:
+        began.setdefault((note.run, note.name), note)
+    resumed = {command.execution_id for command in history.requested("suspension.resume")}
+    for note in history.notes["got"] if outcome.is_clock_steady else ():
+        wait = began.get((note.run, note.name))
+        values = note.value if isinstance(note.value, list) else [note.value]
+        if wait is None or "late" not in values or note.run in resumed or not outcome.is_one_story(note.run):
+            continue
+        ends_at = wait.t + wait.timeout - 0.05
+        answers = [
+            each
+            for each in history.notes["signalled"]
+            if (each.run, each.name) == (note.run, note.name) and each.key == each.value and each.t < ends_at
+        ]
+        if note.t < ends_at:
+            history.violate("a wait times out early", (wait, note), note.run)
+        elif len(answers) > values.index("late"):
+            history.violate("a wait times out despite its answer", (wait, note, answers), note.run)
+
+
+def check_output(outcome: Outcome, history: History) -> None:
+    """The last attempt of a successful run has each frame that its task wrote, once and in order."""
+    written = defaultdict(dict)
+    for note in history.notes["streamed"]:
+        written[note.run, note.attempt].setdefault(tuple(note.value))
+    by_operator = {each.execution_id for each in history.requested("execution.complete") if not each.fence}
+    for run_id, run in outcome.runs.items():
+        is_whole = run.state == "completed" and run.info.kind != "trimmed" and run_id not in by_operator
+        if is_whole and run.attempts and outcome.is_one_story(run_id):
+            last = run.attempts[-1].attempt_index
+            stored = [tuple(frame.value) for frame in run.frames if frame.attempt_index == last]
+            if stored != list(written[run_id, last]):
+                history.violate(
+                    "the stream is not the task's output", (stored, written[run_id, last]), run_id
+                )
+
+
+def check_errors(outcome: Outcome, history: History) -> None:
+    """A task gets no error that it has not caused, but for the loss of its lease. No run fails for another reason."""
+    for note in history.notes["raises"]:
+        for error in _leaves(note.error):
+            is_own = isinstance(error, ConnectionError | PermanentError)
+            is_of_step = isinstance(error, StepFailed) and error.kind in STEP_ERRORS
+            is_over = isinstance(error, Refused) or "this attempt has ended" in str(error)
+            if not (is_own or is_of_step or is_over):
+                history.violate(f"a task gets {type(error).__name__}", (error, note), note.run)
+    for run_id, run in outcome.runs.items():
+        if run.state == "failed" and run.result.category not in CATEGORIES:
+            is_excused = run.result.category == "not_undone" and _may_not_undo(outcome, history)
+            if not is_excused and not outcome.may_be_forgotten(run_id):
+                history.violate(f"a run fails as {run.result.category}", run.result, run_id)
+
+
+def _leaves(error: BaseException) -> list[BaseException]:
+    inner = getattr(error, "exceptions", None)
+    return [leaf for each in inner for leaf in _leaves(each)] if inner else [error]
+
+
+def _may_not_undo(outcome: Outcome, history: History) -> bool:
+    """Whether code has changed, or an operator has cancelled an undoing."""
+    undoings = (run for run in outcome.runs.values() if UNDOES_TAG in run.info.tags)
+    return history.had("deploy", "canary") or any(run.state == "cancelled" for run in undoings)
+
+
+def check_warnings(outcome: Outcome, history: History) -> None:
+    """Correct code is not warned of. Events of the worker's own have names, and warnings about code are sentences."""
+    for line in history.warnings:
+        found = re.search(r"event=['\"]([^=]* [^=]* [^=]* .*)execution_id='([^']+)'", line)
+        if found and outcome.is_one_story(found[2]):
+            history.violate("correct code is warned of", found[1], found[2])
+
+
+def check_versions(outcome: Outcome, history: History) -> None:
+    """A run stays with its version while a worker of that version lives and claims."""
+    if not _is_pinned(history):
+        return
+    starts = defaultdict(list)
+    for note in history.notes["start"]:
+        if note.epoch in outcome.leased_at[note.run] and note.t < outcome.leased_at[note.run][note.epoch] + 1:
+            starts[note.run].append(note)
+    claims = defaultdict(list)
+    for at, name, command in history.requests:
+        if name == "lease.claim":
+            claims[command.namespace, command.worker_instance].append(at)
+    for run, notes in starts.items():
+        for first, second in pairwise(notes):
+            if first.version != second.version and first.epoch < second.epoch and not outcome.was_rerun(run):
+                for (namespace, instance), times in claims.items():
+                    is_of_version = namespace == first.namespace and instance.endswith(f":v-{first.version}")
+                    if is_of_version and times[0] < first.t and times[-1] > second.t + 1:
+                        history.violate("a run leaves its version", (first, second, instance), run)
+
+
+def _is_pinned(history: History) -> bool:
+    deploys = ("deploy", "canary", "stop_worker", "kill_children", *HARMLESS_FAULTS)
+    return all(each.name in deploys for each in history.faults) and not history.requested("worker.mark_dead")
+
+
+CHECKS = [check for name, check in tuple(globals().items()) if name.startswith("check_")]
