@@ -1,7 +1,7 @@
-"""What a stored execution must satisfy: its record, its attempts, its history and its frames, each by itself.
+"""The invariants of a stored run: of its record, its attempts, its history and its frames, each by itself.
 
-Pure checks of decoded records, the same for every backend; how they are stored, and what index entries must be, is
-checked elsewhere. Every problem names the invariant that is broken.
+Pure checks of decoded records, the same for every backend; each store checks its own forms and index
+entries. Every problem names the invariant that is broken.
 """
 
 from __future__ import annotations
@@ -31,12 +31,16 @@ from flowfabric.contract.stream import StreamRecord
 Problem = tuple[str, str]
 """(invariant, message)."""
 
+_LEASE: Final = "S1 one live lease"
+_EPOCHS: Final = "S2 epochs increase"
+_NUMBERS: Final = "S8 attempts are numbered"
+_FRAMES: Final = "S20 frames are counted"
 _TAKEN: Final = (LeaseEventName.ACQUIRED, LeaseEventName.RECLAIMED)
 _LOST: Final = (OwnershipState.LEASE_EXPIRED_RECLAIMABLE, OwnershipState.LEASE_REVOKED)
 
 
 def check_record(loaded: Loaded, *, has_result: bool) -> Iterator[Problem]:
-    """Yield what is wrong with an execution's record."""
+    """Yield the problems of a run's record."""
     record = loaded.record
     state = record.state
     if state not in LEGAL_VECTORS:
@@ -61,50 +65,41 @@ def _check_lease(record: ExecutionRecord) -> Iterator[Problem]:
     lease, state = record.lease, record.state
     leased = state.ownership_state is OwnershipState.LEASED
     if (leased or state.ownership_state in _LOST) and lease is None:
-        yield "S1 one live lease", f"ownership is {state.ownership_state.value} without a lease"
+        yield _LEASE, f"ownership is {state.ownership_state.value} without a lease"
     if lease is None:
         return
     if state.lifecycle_phase is not LifecyclePhase.ACTIVE:
-        yield "S1 one live lease", f"it is {state.lifecycle_phase.value} and still has a lease"
+        yield _LEASE, f"it is {state.lifecycle_phase.value} and still has a lease"
     if lease.lease_epoch != record.lease_epoch:
-        yield (
-            "S2 epochs increase",
-            f"the lease's epoch is {lease.lease_epoch}, the record's {record.lease_epoch}",
-        )
+        yield _EPOCHS, f"the lease's epoch is {lease.lease_epoch}, the record's {record.lease_epoch}"
     if leased and lease.lost_at_ms is not None:
-        yield "S1 one live lease", "a lease that was lost is held"
+        yield _LEASE, "a lease that was lost is held"
     if not leased and lease.lost_at_ms is None:
-        yield "S1 one live lease", "a lease that nobody holds was never lost"
+        yield _LEASE, "a lease that nobody holds was never lost"
     if lease.expires_at_ms < lease.acquired_at_ms:
-        yield "S1 one live lease", "the lease ran out before it was acquired"
+        yield _LEASE, "the lease ran out before it was acquired"
 
 
 def _check_attempt(record: ExecutionRecord) -> Iterator[Problem]:
     attempt, state = record.attempt, record.state
     latest = attempt.attempt_index + 1 if attempt is not None else 0
     if record.total_attempt_count != latest:
-        yield (
-            "S8 attempts are numbered",
-            f"{record.total_attempt_count} attempts counted, the latest is {latest - 1}",
-        )
+        yield _NUMBERS, f"{record.total_attempt_count} attempts counted, the latest is {latest - 1}"
     running = state.attempt_state is AttemptState.RUNNING_ATTEMPT
     if running and (attempt is None or attempt.state is not AttemptRecordState.STARTED):
-        yield "S8 attempts are numbered", "it runs without an attempt that has started"
+        yield _NUMBERS, "it runs without an attempt that has started"
     if attempt is None:
         return
     ended = attempt.state in ATTEMPT_ENDED
     if ended != (attempt.ended_at_ms is not None):
-        yield (
-            "S8 attempts are numbered",
-            f"attempt {attempt.attempt_index} is {attempt.state.value}, ended or not?",
-        )
+        yield _NUMBERS, f"attempt {attempt.attempt_index} is {attempt.state.value}, ended or not?"
     terminal = state.lifecycle_phase is LifecyclePhase.TERMINAL
     if terminal and not ended:
         yield "S6 one end", f"it has ended, its attempt {attempt.attempt_index} has not"
     if ended and attempt.stream_closed_at_ms is None:
         yield "S20 nothing follows close", f"attempt {attempt.attempt_index} has ended, its stream is open"
     if running and record.lease is not None and attempt.lease_epoch > record.lease.lease_epoch:
-        yield "S2 epochs increase", "the attempt belongs to a later lease than the one held"
+        yield _EPOCHS, "the attempt belongs to a later lease than the one held"
 
 
 def _check_rest(record: ExecutionRecord) -> Iterator[Problem]:
@@ -144,39 +139,30 @@ def _check_bounds(loaded: Loaded) -> Iterator[Problem]:
 
 
 def check_attempts(loaded: Loaded, stored: Sequence[tuple[int, AttemptRecord]]) -> Iterator[Problem]:
-    """Yield what is wrong with an execution's earlier attempts, which come by the number they are stored under."""
+    """Yield the problems of a run's earlier attempts, which come by the number they are stored under."""
     latest = loaded.record.attempt
     before = loaded.record.total_attempt_count - 1
     if [index for index, _ in stored] != list(range(max(before, 0))):
-        yield (
-            "S8 attempts are numbered",
-            f"{len(stored)} earlier attempts are stored, should be 0 to {before - 1}",
-        )
+        yield _NUMBERS, f"{len(stored)} earlier attempts are stored, should be 0 to {before - 1}"
     seen: set[str] = {latest.attempt_id} if latest is not None else set()
     epoch = -1
     for attempt_index, attempt in stored:
         if attempt.attempt_index != attempt_index:
-            yield "S8 attempts are numbered", f"the record of attempt {attempt_index} is another's"
+            yield _NUMBERS, f"the record of attempt {attempt_index} is another's"
         if attempt.attempt_id in seen:
-            yield "S8 attempts are numbered", f"attempt {attempt_index} has the id of another"
+            yield _NUMBERS, f"attempt {attempt_index} has the id of another"
         seen.add(attempt.attempt_id)
         if attempt.state not in ATTEMPT_ENDED:
-            yield (
-                "S8 attempts are numbered",
-                f"attempt {attempt_index} was followed by another without having ended",
-            )
+            yield _NUMBERS, f"attempt {attempt_index} was followed by another without having ended"
         if attempt.lease_epoch <= epoch:
-            yield (
-                "S2 epochs increase",
-                f"attempt {attempt_index} has epoch {attempt.lease_epoch}, not above {epoch}",
-            )
+            yield _EPOCHS, f"attempt {attempt_index} has epoch {attempt.lease_epoch}, not above {epoch}"
         epoch = max(epoch, attempt.lease_epoch)
     if stored and latest is not None and latest.lease_epoch <= epoch:
-        yield "S2 epochs increase", f"the latest attempt has epoch {latest.lease_epoch}, not above {epoch}"
+        yield _EPOCHS, f"the latest attempt has epoch {latest.lease_epoch}, not above {epoch}"
 
 
 def check_events(loaded: Loaded, stored: Iterable[tuple[int, LeaseEvent]]) -> Iterator[Problem]:
-    """Yield what is wrong with an execution's history, which comes by the numbers it is stored under, oldest first."""
+    """Yield the problems of a run's history, which comes by the numbers it is stored under, oldest first."""
     epoch, at_ms, ends = -1, 0, 0
     held: str | None = None
     used: set[str] = set()
@@ -189,11 +175,11 @@ def check_events(loaded: Loaded, stored: Iterable[tuple[int, LeaseEvent]]) -> It
         at_ms = event.at_ms
         if event.name in _TAKEN:
             if event.lease_epoch <= epoch:
-                yield "S2 epochs increase", f"event {event_id}: epoch {event.lease_epoch} follows {epoch}"
+                yield _EPOCHS, f"event {event_id}: epoch {event.lease_epoch} follows {epoch}"
             if held is not None:
-                yield "S1 one live lease", f"event {event_id}: a lease was given while {held} was held"
+                yield _LEASE, f"event {event_id}: a lease was given while {held} was held"
             if event.lease_id is not None and event.lease_id in used:
-                yield "S2 epochs increase", f"event {event_id}: lease id {event.lease_id} was used before"
+                yield _EPOCHS, f"event {event_id}: lease id {event.lease_id} was used before"
             held = event.lease_id
             used.add(held or "")
         elif event.name not in (LeaseEventName.RENEWED, LeaseEventName.SIGNALLED, LeaseEventName.SOFT_LIMIT):
@@ -206,13 +192,13 @@ def check_events(loaded: Loaded, stored: Iterable[tuple[int, LeaseEvent]]) -> It
         if ends > 1:
             yield "S6 one end", f"event {event_id} ends it once more"
     if epoch > record.lease_epoch:
-        yield "S2 epochs increase", f"its history knows epoch {epoch}, its record {record.lease_epoch}"
+        yield _EPOCHS, f"its history knows epoch {epoch}, its record {record.lease_epoch}"
 
 
 def check_frames(
     attempt_index: int, stream: StreamRecord, frames: Iterable[tuple[int, int, int, FrameMode]]
 ) -> tuple[int, list[Problem]]:
-    """Return how many frames an attempt has, and what is wrong with them.
+    """Return how many frames an attempt has, and their problems.
 
     frames: (ms, seq, sequence, mode), in the order of their ids.
     """
@@ -232,18 +218,11 @@ def check_frames(
         FrameMode.BEST_EFFORT: stream.best_effort_kept,
     }
     if kept != counted:
-        problems.append(
-            (
-                "S20 frames are counted",
-                f"{name}: {sum(kept.values())} frames, {sum(counted.values())} counted",
-            )
-        )
+        problems.append((_FRAMES, f"{name}: {sum(kept.values())} frames, {sum(counted.values())} counted"))
     if sequence > stream.last_sequence or last > (stream.last_ms, stream.last_seq):
         problems.append(("S20 frames are ordered", f"{name}: a frame is newer than the stream's last"))
     if stream.frame_count < sum(kept.values()) or stream.frame_count != stream.last_sequence:
-        problems.append(
-            ("S20 frames are counted", f"{name}: {stream.frame_count} frames ever, does not add up")
-        )
+        problems.append((_FRAMES, f"{name}: {stream.frame_count} frames ever, does not add up"))
     if (stream.trimmed_ms, stream.trimmed_seq) > (stream.last_ms, stream.last_seq):
         problems.append(("S20 trimming is reported", f"{name}: more was removed than appended"))
     return sum(kept.values()), problems
