@@ -1,4 +1,4 @@
-"""The facts that replay reads from asyncio without an interface. They hold on CPython 3.11, 3.12, 3.13 and 3.14.
+"""The facts that `site_of` reads from asyncio's frames. They hold on CPython 3.11, 3.12, 3.13 and 3.14.
 
 On a later Python the first test fails: run the others there, and add the version.
 """
@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import traceback
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
 
 from flowfabric.deadlines import within
-from flowfabric.worker.replay.failures import is_retrieved, limits_in
-from flowfabric.worker.replay.interception import site_of
+from flowfabric.worker.replay.timers import Timer, site_of, timer_behind
 
 CHECKED = {(3, 11), (3, 12), (3, 13), (3, 14)}
 
@@ -22,19 +22,6 @@ CHECKED = {(3, 11), (3, 12), (3, 13), (3, 14)}
 def test_this_python_was_checked() -> None:
     """A new version of Python is not taken on trust."""
     assert sys.version_info[:2] in CHECKED
-
-
-async def test_a_failure_is_retrieved_when_its_task_was_read() -> None:
-    """Waiting for the task does not read it."""
-
-    async def fail() -> None:
-        raise OSError
-
-    task = asyncio.create_task(fail())
-    await asyncio.wait((task,))
-    assert not is_retrieved(task)
-    task.exception()
-    assert is_retrieved(task)
 
 
 def never() -> asyncio.Future[None]:
@@ -55,6 +42,10 @@ async def by_wait_for() -> None:
     await asyncio.wait_for(never(), 0.001)
 
 
+async def by_a_task() -> None:
+    await asyncio.gather(asyncio.wait_for(never(), 0.001))
+
+
 async def by_wait() -> None:
     await asyncio.wait((never(),), timeout=0.001)
 
@@ -72,16 +63,15 @@ async def by_the_loop() -> None:
     asyncio.get_running_loop().call_later(60, print).cancel()
 
 
-async def timers_of(handler: Callable[[], Awaitable[None]]) -> tuple[list[Any], BaseException | None]:
-    """Return the site and the limit of each timer that a function sets, and its error."""
-    loop, found = asyncio.get_running_loop(), list[Any]()
+async def timers_of(handler: Callable[[], Awaitable[None]]) -> tuple[list[Timer], BaseException | None]:
+    """Return the timers that a function sets, and its error."""
+    loop, found = asyncio.get_running_loop(), list[Timer]()
 
     def watch(schedule: Callable[..., Any]) -> Callable[..., Any]:
         def set_timer(when: float, callback: Any, *args: Any, **options: Any) -> Any:
-            handle = schedule(when, callback, *args, **options)
-            if (site := site_of(sys._getframe(1))) is not None:
-                found.append((site, getattr(callback, "__self__", handle)))
-            return handle
+            if (site := site_of(traceback.walk_stack(sys._getframe(1)))) is not None:
+                found.append(Timer((site.function, 1), site, asyncio.current_task(), callback))
+            return schedule(when, callback, *args, **options)
 
         return set_timer
 
@@ -96,7 +86,9 @@ async def timers_of(handler: Callable[[], Awaitable[None]]) -> tuple[list[Any], 
 async def test_a_timer_is_named_after_the_function_that_sets_it(handler: Any) -> None:
     """It counts once, under the same name on every version: journals hold that name."""
     timers, _ = await timers_of(handler)
-    assert [site for site, _ in timers] == [handler.__name__]
+    assert [(each.site.function, each.site.is_sleep) for each in timers] == [
+        (handler.__name__, handler is by_sleep)
+    ]
 
 
 async def test_timers_set_on_the_loop_itself_are_left_alone() -> None:
@@ -104,10 +96,13 @@ async def test_timers_set_on_the_loop_itself_are_left_alone() -> None:
     assert (await timers_of(by_the_loop))[0] == []
 
 
-@pytest.mark.parametrize("handler", [by_timeout, by_within, by_wait_for])
+@pytest.mark.parametrize("handler", [by_timeout, by_within, by_wait_for, by_a_task])
 async def test_a_timeout_error_leads_to_its_limit(handler: Any) -> None:
     """So the next attempt gets its time again, and other limits stay expired."""
-    ((_, limit),), error = await timers_of(handler)
-    ((_, other),), _ = await timers_of(handler)
+    (before,), _ = await timers_of(handler)
+    (limit,), error = await timers_of(handler)
+    (after,), _ = await timers_of(handler)
+    (other,), _ = await timers_of(by_wait)
     assert isinstance(error, TimeoutError)
-    assert [any(each is wanted for each in limits_in(error)) for wanted in (limit, other)] == [True, False]
+    assert timer_behind(error, [before, limit, after, other]) is limit
+    assert timer_behind(error, [other]) is None

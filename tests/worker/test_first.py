@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 import pytest
@@ -303,6 +304,58 @@ async def test_a_choice_by_asyncio_that_cannot_be_repeated_is_in_the_log(ff: Lab
     await outcome(run)
     assert "'a' came before 'b' at an earlier start, and after it now" in (await log_of(ff, run))[0]
     assert called == {"a": 1, "b": 1}
+
+
+async def test_a_branch_gets_its_former_time_outside_of_steps(ff: Lab) -> None:
+    """Half a second of I/O before its step is no event. The branch is still the first at each start."""
+
+    async def body(ctx: Context) -> Any:
+        async def branch() -> str:
+            await ctx.step("before", work, "before", 1)
+            event = asyncio.Event()
+            asyncio.get_running_loop().call_later(0.5, event.set)
+            await event.wait()
+            return await ctx.step("a", work, "a", 1)
+
+        return [await each for each in asyncio.as_completed([branch(), ctx.step("b", work, "b", 5)])]
+
+    run = await start(ff, body)
+    await outcome(run)
+    assert (chosen, await log_of(ff, run)) == (3 * [["a", "b"]], [])
+
+
+async def in_a_block(part: Awaitable[Any]) -> Any:
+    async with asyncio.timeout(10):
+        return await part
+
+
+async def by_wait_for(part: Awaitable[Any]) -> Any:
+    return await asyncio.wait_for(part, 10)
+
+
+async def in_a_task(part: Awaitable[Any]) -> Any:
+    return await asyncio.create_task(asyncio.wait_for(part, 10))
+
+
+@pytest.mark.parametrize("limit", [in_a_block, by_wait_for, in_a_task])
+@pytest.mark.parametrize("cuts", ["step", "own code"])
+async def test_only_the_limit_that_failed_an_attempt_is_forgotten(ff: Lab, limit: Any, cuts: str) -> None:
+    """It is raised after a step and a wait. An earlier limit of the same line was caught, and stays expired."""
+
+    async def body(ctx: Context) -> Any:
+        with pytest.raises(TimeoutError):
+            await limit(ctx.step("caught", work, "caught", 60))
+        await ctx.step("act", work, "act", 1)
+        slow = partial(asyncio.sleep, 1 if ctx.attempt else 60)
+        try:
+            return await limit(ctx.step("slow", slow) if cuts == "step" else slow())
+        except TimeoutError:
+            await ctx.step("notify", work, "notify", 1)
+            await ctx.sleep("calm down", "1m")
+            raise
+
+    await outcome(await start(ff, body))
+    assert called == {"caught": 1, "act": 1, "notify": 1}
 
 
 async def test_a_limit_that_is_over_at_a_later_start_cuts_no_stored_step(ff: Lab) -> None:

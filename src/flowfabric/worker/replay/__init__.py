@@ -20,7 +20,7 @@ The rule:
 `sequencer` carries out 1 to 4, and `failures` 5. `timers` and `interception` make events of asyncio's timers.
 `open_waits` suspends a handler that only waits. `first` is `ctx.first`. `frames` keeps a stream from repeating itself.
 
-Three functions look into asyncio, because it has no interface for their question: `interception.site_of`,
-`failures.is_retrieved` and `failures.limits_in`. `tests/worker/test_asyncio_internals.py` names the versions of Python
-on which they hold.
+No private attribute of asyncio is read. One function, `timers.site_of`, reads frames, because released journals name
+timers after the function that set them. `tests/worker/test_asyncio_internals.py` names the versions of Python on which
+it holds.
 """

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import traceback
-from collections.abc import Callable, Sequence
-from typing import Any, Final
+from collections.abc import Callable
+from typing import Any
 
 import msgspec
 
@@ -16,12 +15,11 @@ from flowfabric.worker.errors import parts_of
 from flowfabric.worker.journal import Journal
 from flowfabric.worker.raised import failure_behind
 from flowfabric.worker.replay.sequencer import Sequencer
+from flowfabric.worker.replay.timers import Timer, timer_behind
 from flowfabric.worker.step_records import StepFailed
 
-_LIMIT_MODULES: Final = frozenset({"asyncio.tasks", "asyncio.timeouts", "flowfabric.deadlines"})
 
-
-class _Unsaved(msgspec.Struct, eq=False):
+class _UnsavedFailure(msgspec.Struct, eq=False):
     """A failure or a cancel that is not stored, because the attempt may be about to fail of it."""
 
     error: BaseException
@@ -44,7 +42,7 @@ class Failures:
         self._run: Attempt = run
         self._journal: Journal = journal
         self._sequencer: Sequencer = sequencer
-        self._unsaved: list[_Unsaved] = []
+        self._unsaved: list[_UnsavedFailure] = []
         self._saving: asyncio.Future[None] | None = None
         """Done when the last one is stored."""
         self._open: list[_OpenFailure] = []
@@ -82,11 +80,11 @@ class Failures:
             return True
         if failed is not None and not failed.done():
             return False
-        return task is self._run.own_task or (task is not self._going_on and is_retrieved(failed))
+        return task is self._run.own_task or task is not self._going_on
 
     def keep_later(self, error: BaseException, name: str, describe: Callable[[], StepDone]) -> None:
         """Store a failure or a cancel if the handler goes on."""
-        self._unsaved.append(_Unsaved(error, name, describe))
+        self._unsaved.append(_UnsavedFailure(error, name, describe))
 
     async def keep(self) -> None:
         """Store the failures, cancels and expired timers that the handler has survived."""
@@ -99,7 +97,7 @@ class Failures:
                 if each.name not in stored:
                     self._saving = sequencer.store(each.describe())
                     self._saving.add_done_callback(lambda saved: saved.exception())  # raised below
-        if sequencer.has_unstored_timers or (self._saving is not None and not self._saving.done()):
+        if sequencer.expired or (self._saving is not None and not self._saving.done()):
             await sequencer.store(None)
         sequencer.open_entries.clear()
 
@@ -111,31 +109,17 @@ class Failures:
         if self._saving is not None:  # else it would be stored after it was forgotten
             await asyncio.wait((self._saving,))
         names = [each.name for each in self._open] + self._sequencer.open_entries
-        names += _names_behind(error, self._sequencer.causes)
+        names += _names_behind(error, self._sequencer)
         again = {part for name in names for part in self.together.get(name, (name,))}
         again -= {each.name for each in self._unsaved}
         if again:
             await self._journal.forget(sorted(again))
 
 
-def is_retrieved(task: asyncio.Task[Any] | None) -> bool:
-    """Say whether the outcome of a finished task was read, or is no exception.
-
-    This tells a branch that handles a failure from one that merely runs after it. asyncio keeps the fact only for its
-    warning "exception was never retrieved". Without the attribute a failure counts as handled, so no decision changes.
-    """
-    return not getattr(task, "_log_traceback", False)
-
-
-def limits_in(error: BaseException) -> list[object]:
-    """Return the objects that asyncio held where an error passed through it; the limit that raised it is among them."""
-    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
-    limiting = (frame for frame in frames if frame.f_globals.get("__name__") in _LIMIT_MODULES)
-    return [value for frame in limiting for value in frame.f_locals.values()]
-
-
-def _names_behind(error: BaseException, causes: Sequence[tuple[object, str]]) -> list[str]:
+def _names_behind(error: BaseException, sequencer: Sequencer) -> list[str]:
     """Return the names of the steps and waits whose failure is in an error, and of all that came after the first."""
+    causes = sequencer.causes
+    expired = [cause for cause, _ in causes if isinstance(cause, Timer)] + sequencer.expired
     names: list[str] = []
     found: list[BaseException] = [error]
     seen: set[int] = set()
@@ -147,7 +131,7 @@ def _names_behind(error: BaseException, causes: Sequence[tuple[object, str]]) ->
         seen.add(id(each))
         if isinstance(each, StepFailed | SignalTimeout):
             names.append(each.name)
-        behind = {id(each), *map(id, limits_in(each))}
+        behind = {id(each), id(timer_behind(each, expired))}
         since = min([since, *(number for number, (cause, _) in enumerate(causes) if id(cause) in behind)])
         found += parts_of(each)
         if (failed := failure_behind(each)) is not None:
@@ -156,4 +140,6 @@ def _names_behind(error: BaseException, causes: Sequence[tuple[object, str]]) ->
             found.append(each.__cause__)
         elif isinstance(each, asyncio.CancelledError) and each.__context__ is not None:
             found.append(each.__context__)
+        elif isinstance(each, TimeoutError) and isinstance(each.__context__, asyncio.CancelledError):
+            found.append(each.__context__)  # Python before 3.11.3 names no cause
     return names + [name for _, name in causes[since:]]

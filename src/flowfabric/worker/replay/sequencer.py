@@ -18,7 +18,7 @@ from weakref import WeakSet
 from flowfabric.contract.step import StepDone, StepInfo
 from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.journal import Journal, Kept
-from flowfabric.worker.replay.timers import Timer, TimerId, entry_of, timers_in
+from flowfabric.worker.replay.timers import Site, Timer, TimerId, entry_of, timers_in
 
 ROUNDS: Final = 40
 """Rounds of the event loop in which an event reaches every task of the handler that awaits it."""
@@ -88,7 +88,7 @@ class Sequencer:
         self._timer_counts: Counter[str] = Counter()
         self._stored_timers: dict[TimerId, tuple[Turn, str]] = {}
         self._due: deque[Timer] = deque()
-        self._expired: list[Timer] = []
+        self.expired: list[Timer] = []
         """Timers that have fired and are not stored."""
         self._pump: asyncio.Task[None] | None = None
         self._woken: asyncio.Future[None] | None = None
@@ -97,8 +97,8 @@ class Sequencer:
         self._is_closed: bool = False
         self.passed_by: list[str] = []
         """Stored events that the handler had not requested when it began something new."""
-        self.causes: list[tuple[object, str]] = []
-        """Errors and time limits that the handler got, in order, each with the name of its entry."""
+        self.causes: list[tuple[BaseException | Timer, str]] = []
+        """Errors and timers that the handler got, in order, each with the name of its entry."""
         self.open_entries: list[str] = []
         """Entries of timers since which the handler has begun nothing."""
 
@@ -181,13 +181,8 @@ class Sequencer:
     def is_quiet(self) -> bool:
         """Whether no other event can race with the handler's current one."""
         is_single = self._is_sequential or self._run.own_task is None
-        is_alone = self._under_way() == 1 and not self.has_timers and not self._expired
+        is_alone = self._under_way() == 1 and not self.has_timers and not self.expired
         return is_single and is_alone and not self._has_work
-
-    @property
-    def has_unstored_timers(self) -> bool:
-        """Whether timers have fired that are not stored yet, or are being stored."""
-        return bool(self._expired)
 
     # Timers -------------------------------------------------------------------------------------------------------
 
@@ -197,19 +192,13 @@ class Sequencer:
         return any(timer.is_set for timer in self._timers)
 
     def set_timer(
-        self,
-        site: str,
-        callback: Callable[[], object],
-        schedule: Callable[..., asyncio.TimerHandle],
-        *,
-        is_own_sleep: bool,
-        limit: object,
+        self, site: Site, callback: Callable[[], object], schedule: Callable[..., asyncio.TimerHandle]
     ) -> asyncio.TimerHandle:
         """Set a timer. If it expired at an earlier start, it fires in its stored turn instead of at its time."""
-        self._timer_counts[site] += 1
-        timer = Timer((site, self._timer_counts[site]), callback, is_own_sleep, limit)
+        self._timer_counts[site.function] += 1
+        timer_id = (site.function, self._timer_counts[site.function])
+        timer = Timer(timer_id, site, asyncio.current_task(), callback)
         timer.handle = schedule(self._fall_due, timer)
-        timer.limit = limit or timer.handle
         self._timers.add(timer)
         self._replay_timer(timer)
         return timer.handle
@@ -220,7 +209,7 @@ class Sequencer:
         turn, entry = self._stored_timers[timer.id]
 
         def fire(_: object) -> None:
-            self.causes.append((timer.limit, entry))
+            self.causes.append((timer, entry))
             timer.fire()
 
         self._is_sequential = False
@@ -234,7 +223,7 @@ class Sequencer:
             is_alone = not self._under_way() and not any(
                 each.is_set for each in self._timers if each is not timer
             )
-            if timer.is_own_sleep and is_alone:
+            if timer.site.is_sleep and timer.task is self._run.own_task and is_alone:
                 timer.fire()  # nothing races with it, so it decides nothing
             else:
                 self._is_sequential = False
@@ -352,7 +341,7 @@ class Sequencer:
     async def _timer_turn(self) -> None:
         await self._let_handler_run()
         if self._due and (timer := self._due.popleft()).is_set:
-            self._expired.append(timer)
+            self.expired.append(timer)
             timer.fire()
             await self._let_handler_run()
 
@@ -360,9 +349,9 @@ class Sequencer:
         """Store the steps that have finished in one call, after the timers that have expired; then release them."""
         batch = self._pop_batch()
         steps = [step for step, _ in batch if step is not None]
-        if self._expired:
-            entry = entry_of(f"{self._run.lease.lease_epoch}.{next(self._tickets)}", self._expired)
-            self.causes += [(timer.limit, entry.name) for timer in self._expired]
+        if self.expired:
+            entry = entry_of(f"{self._run.lease.lease_epoch}.{next(self._tickets)}", self.expired)
+            self.causes += [(timer, entry.name) for timer in self.expired]
             self.open_entries.append(entry.name)
             steps.insert(0, entry)
         try:
@@ -377,7 +366,7 @@ class Sequencer:
                 raise
             return
         finally:
-            self._expired.clear()
+            self.expired.clear()
         if self._countdown is not None:
             await self._countdown
         if self._under_way() > len(batch):  # the next turn may follow at once

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+import traceback
+from collections.abc import Callable, Iterable, Sequence
 from itertools import groupby
-from typing import Final
+from types import FrameType
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -19,17 +21,40 @@ TimerId = tuple[str, int]
 """The function that set a timer, and the timer's number in that function, from 1."""
 
 _RANGES: Final = msgspec.json.Decoder(list[tuple[str, int, int]])
+_TIMER_MODULES: Final = {"asyncio.futures", "asyncio.tasks", "asyncio.timeouts", "flowfabric.deadlines"}
+_TRANSPARENT_MODULES: Final = {
+    *_TIMER_MODULES,
+    "asyncio.taskgroups",
+    "contextlib",
+    "flowfabric.testing.stand_ins",
+}
+"""Modules that set timers on behalf of their caller."""
+_OUTERMOST_MODULES: Final = {
+    "asyncio.base_events",
+    "asyncio.events",
+    "asyncio.runners",
+    "flowfabric.worker.replay.first",
+    "flowfabric.worker.replay.interception",
+}
+
+
+class Site(NamedTuple):
+    """The place in a handler that has called one of asyncio's functions for time."""
+
+    function: str
+    """Empty for a task that runs `asyncio.sleep` or `asyncio.wait_for` directly."""
+    line: int
+    is_sleep: bool
 
 
 class Timer(msgspec.Struct, eq=False, weakref=True):
     """A timer of `asyncio.sleep`, `wait`, `timeout` or `wait_for`. The sequencer fires it, not the event loop."""
 
     id: TimerId
+    site: Site
+    task: asyncio.Task[Any] | None
+    """The task that set it."""
     callback: Callable[[], object]
-    is_own_sleep: bool
-    """The handler's own task sleeps on it."""
-    limit: object
-    """The `asyncio.Timeout` that it belongs to, else its handle."""
     handle: asyncio.TimerHandle | None = None
     has_fired: bool = False
 
@@ -43,6 +68,47 @@ class Timer(msgspec.Struct, eq=False, weakref=True):
         if self.is_set:
             self.has_fired = True
             self.callback()
+
+    def has_ended_task(self, error: BaseException) -> bool:
+        """Say whether its task has ended with this error."""
+        task = self.task
+        return task is not None and task.done() and not task.cancelled() and task.exception() is error
+
+
+def site_of(frames: Iterable[tuple[FrameType, int]]) -> Site | None:
+    """Return the handler's innermost place in frames that lead out of asyncio; None if they are not the handler's.
+
+    This is the only function that depends on asyncio's insides: the names of its modules. Released journals identify
+    timers by the function's name, so that must not change.
+    """
+    site: Site | None = None
+    for frame, line in frames:
+        module: str = frame.f_globals.get("__name__", "")
+        if site is None:
+            if module not in _TIMER_MODULES:
+                return None
+            site = Site("", 0, frame.f_code is asyncio.sleep.__code__)
+        elif module in _OUTERMOST_MODULES:
+            break
+        elif module not in _TRANSPARENT_MODULES:
+            if module.startswith("flowfabric."):
+                return None
+            site = site if site.function else Site(frame.f_code.co_qualname, line, site.is_sleep)
+    return site
+
+
+def timer_behind(error: BaseException, expired: Sequence[Timer]) -> Timer | None:
+    """Return the time limit that raised an error: the latest one that was set in the line where the error arose.
+
+    Concurrent branches share lines, so a timer whose task has ended with the error comes first.
+    """
+    if not isinstance(error, TimeoutError):
+        return None
+    site = site_of(reversed([*traceback.walk_tb(error.__traceback__)]))
+    in_line = [each for each in expired if each.site == site]
+    direct = [each for each in expired if site is not None and not each.site.function]
+    found = [each for each in (*in_line, *direct) if each.has_ended_task(error)] or in_line
+    return found[-1] if found else None
 
 
 def entry_of(name: str, timers: Sequence[Timer]) -> StepDone:
