@@ -28,3 +28,13 @@ else:
             if limit.expired() and task.cancelling() <= cancellations:
                 raise TimeoutError from error
             raise
+
+
+def take_cancellation() -> None:
+    """Withdraw the current task's cancel requests, after it has caught the `CancelledError` and goes on.
+
+    Deadlines cannot tell themselves from a cancellation that is still pending, in Python before 3.11.3.
+    """
+    task = asyncio.current_task()
+    while task is not None and task.cancelling():
+        task.uncancel()

@@ -13,7 +13,7 @@ from structlog.testing import capture_logs
 from flowfabric.contract.backend import Backend
 from flowfabric.contract.execution import ResultCompleted, ResultFailed
 from flowfabric.contract.worker import WorkerInfo, WorkerList
-from flowfabric.worker import App, Worker, late_handlers
+from flowfabric.worker import App, Worker, attempts
 from tests.worker import process_app
 from tests.worker.rig import Rig, opened, until
 from tests.worker.test_processes import ended, logged_event, started, worker_process
@@ -24,7 +24,7 @@ released = threading.Event()
 
 @pytest.fixture(autouse=True)
 def _soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(late_handlers, "STUCK_AFTER_S", 0.02)
+    monkeypatch.setattr(attempts, "STUCK_AFTER_S", 0.02)
     released.clear()
 
 

@@ -1,4 +1,4 @@
-"""Steps that the code of today knows by other names than the run has kept them under, which may be paid for twice.
+"""Steps and calls that today's code makes otherwise than the journal has them, and that may be paid for twice.
 
 A step is suspicious when it is new where the run has done another one that the task has not asked for. By default it
 runs, and a warning follows if nothing asks for the other one; `on_changed_steps="ask"` has a person decide before.
@@ -12,27 +12,31 @@ import inspect
 import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
 import msgspec
 
 from flowfabric.contract import limits
-from flowfabric.contract.errors import FlowFabricError, Misuse
-from flowfabric.contract.payloads import Payload
+from flowfabric.contract.backend import Stores
+from flowfabric.contract.errors import FlowFabricError, Misuse, Refused
+from flowfabric.contract.execution import ExecutionReadContext
+from flowfabric.contract.flow_graph import FlowMember, member_id
+from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.relations import called_by, end_key
 from flowfabric.contract.step import NOTE, StepDone, StepInfo
-from flowfabric.worker.journal import Kept, tried_name
+from flowfabric.worker.journal import StoredJournal, tried_name
 from flowfabric.worker.step_records import name_came
 from flowfabric.worker.task_output import TaskLog
 
 if TYPE_CHECKING:
     from flowfabric.worker.attempt import Attempt
-    from flowfabric.worker.step_calls import Wait
     from flowfabric.worker.steps import Steps
 
 OnChangedSteps = Literal["ask", "run"]
 Names = str | Sequence[str]
 VARIABLE: Final = "FLOWFABRIC_ON_CHANGED_STEPS"
+AT_ONCE: Final = 64
 _QUESTION: Final = ": new or renamed"
 _FORMER: Final = ": formerly"
 _NAME_BYTES_MAX: Final = limits.WAITPOINT_KEY_BYTES_MAX - len(_QUESTION)
@@ -43,10 +47,12 @@ def asks_by(option: object) -> bool:
 
     Raises: `Misuse` for another word.
     """
-    said, where = (option, "on_changed_steps") if option else (os.environ.get(VARIABLE, "").strip(), VARIABLE)
-    word = said.lower() if isinstance(said, str) else said
+    value, where = (
+        (option, "on_changed_steps") if option else (os.environ.get(VARIABLE, "").strip(), VARIABLE)
+    )
+    word = value.lower() if isinstance(value, str) else value
     if word not in ("ask", "run", ""):
-        raise Misuse(f'{where} is "ask" or "run", not {said!r}')
+        raise Misuse(f'{where} is "ask" or "run", not {value!r}')
     return word == "ask"
 
 
@@ -78,15 +84,19 @@ async def known_name(steps: Steps, name: str, formerly: Sequence[str] = ()) -> s
     return found
 
 
-def known_name_here(steps: Steps, wait: Wait, name: str, formerly: Sequence[str]) -> str:
-    """Do the same in the thread of a plain function; `wait` does on the event loop what has to be done there."""
+def known_name_here(steps: Steps, name: str, formerly: Sequence[str]) -> str:
+    """Do the same in the thread of a plain function, on the event loop only if the name may differ."""
     kept = steps.journal.kept
     is_same = kept is not None and _name_in(steps, kept, name, formerly) == name
-    return name if is_same or steps.run.lease.lease_epoch == 1 else wait(known_name(steps, name, formerly))
+    return (
+        name
+        if is_same or steps.run.lease.lease_epoch == 1
+        else steps.run.block_on(known_name(steps, name, formerly))
+    )
 
 
-def _name_in(steps: Steps, kept: Kept, name: str, formerly: Sequence[str]) -> str:
-    if not isinstance(name, str):  # pyright: ignore[reportUnnecessaryIsInstance] -- whoever begins it says so
+def _name_in(steps: Steps, kept: StoredJournal, name: str, formerly: Sequence[str]) -> str:
+    if not isinstance(name, str):  # pyright: ignore[reportUnnecessaryIsInstance] -- `begin` refuses it
         return name
     if name in steps.renamed:
         return steps.renamed[name]
@@ -105,18 +115,18 @@ def _name_in(steps: Steps, kept: Kept, name: str, formerly: Sequence[str]) -> st
     return name
 
 
-def _has(steps: Steps, kept: Kept, name: str) -> bool:
+def _has(steps: Steps, kept: StoredJournal, name: str) -> bool:
     is_called = end_key(name, steps.run.lease.attempt_index) in kept.waitpoints
     return is_called or name in kept.steps or name_came(name) in kept.steps
 
 
-def _beside(name: str, what: str) -> str:
-    """Return the name of what is kept about a name."""
+def _beside(name: str, suffix: str) -> str:
+    """Return the name of an entry that belongs to a step."""
     is_long = len(name.encode("utf-8", "replace")) > _NAME_BYTES_MAX
-    return (hashlib.sha256(name.encode()).hexdigest() if is_long else name) + what
+    return (hashlib.sha256(name.encode()).hexdigest() if is_long else name) + suffix
 
 
-# What is new, and what is left ----------------------------------------------------------------------------------------
+# New steps, and skipped ones ------------------------------------------------------------------------------------------
 
 
 def left_of(steps: Steps, *, are_waits: bool = False) -> list[str]:
@@ -125,7 +135,7 @@ def left_of(steps: Steps, *, are_waits: bool = False) -> list[str]:
     if kept is None:
         return []
     found: dict[str, str] = {}
-    for name in steps.passed_by:
+    for name in steps.sequencer.passed_by:
         step, base = kept.steps.get(name), tried_name(name)
         if step is None or not _is_handlers(step) or steps.was_requested(base) or name in steps.decided:
             continue
@@ -166,7 +176,7 @@ def question_about(name: str, former: str) -> tuple[str, str]:
 
 
 def renaming(name: str, former: str) -> StepDone:
-    """Return what keeps that a step is another one by a new name."""
+    """Return the entry that records a step's former name."""
     return StepDone(name=_beside(name, _FORMER), payload=Payload(msgspec.json.encode(former), NOTE))
 
 
@@ -178,7 +188,7 @@ def warn(run: Attempt) -> None:
         return
     for name, other in steps.reordered.items():
         if name not in kept.steps or _is_handlers(kept.steps[name]):
-            TaskLog(run, run.bound_log(), {}).warning(
+            TaskLog(run).warning(
                 f"{name!r} came before {other!r} at an earlier start, and after it now: the code has changed, or took "
                 "much longer outside of its steps. A choice by their order may differ: ctx.first stores a choice"
             )
@@ -194,7 +204,59 @@ def warn(run: Attempt) -> None:
                     "done",
                     f'write ctx.step("{name}", ..., formerly="{former}"), or use on_changed_steps="ask"',
                 )
-            TaskLog(run, run.bound_log(), {}).warning(
+            TaskLog(run).warning(
                 f"{name!r} is new, and nothing asks any more for {former!r}, which this run has {what}. If they are "
                 f"the same, it is {what} twice: {cure}"
             )
+
+
+# Calls with other arguments -------------------------------------------------------------------------------------------
+
+
+async def describe_change(
+    stores: Stores, name: str, members: Sequence[FlowMember], child_id: ExecutionId
+) -> str:
+    """Name the arguments that have changed, and say how they stay the same."""
+    what = await _find_change(stores, members, child_id) or "other arguments"
+    return (
+        f"{name!r} was called before the task started again, and now gets {what}: what is not the same at each "
+        'start, as the time, has to come from a step, as in `until=await ctx.step("until", time.time)`'
+    )
+
+
+async def _find_change(stores: Stores, members: Sequence[FlowMember], child_id: ExecutionId) -> str:
+    is_alone = len(members) == 1 and not members[0].is_flow
+    tasks = [member for member in members if not member.is_flow]
+    for start in range(0, len(tasks), AT_ONCE):
+        some = tasks[start : start + AT_ONCE]
+        ids = [child_id if is_alone else member_id(child_id, member.name) for member in some]
+        reads = (stores.execution.read_context(ExecutionReadContext(execution_id=each)) for each in ids)
+        for member, before in zip(some, await asyncio.gather(*reads, return_exceptions=True), strict=True):
+            if isinstance(before, Refused):
+                return f"other work: {member.name} is new"
+            if isinstance(before, BaseException):
+                raise before
+            names = _changed_arguments(before.input, member)
+            if names:
+                item = "" if is_alone else f" in {member.kind}[{member.name}]"
+                return f"another `{'`, `'.join(names)}`{item}"
+    return ""
+
+
+def _changed_arguments(before: Payload, member: FlowMember) -> list[str]:
+    """Return the names of the arguments that differ, except results of other members."""
+    now = member.input
+    if now == before:
+        return []
+    if now.content_type != JSON_CONTENT_TYPE or before.content_type != JSON_CONTENT_TYPE:
+        return ["input"]
+    left, right = (msgspec.json.decode(each.data) for each in (before, now))
+    if not isinstance(left, dict) or not isinstance(right, dict):
+        return ["input"]
+    passed = {each.into.split("/")[1] for each in member.after if each.into.startswith("/")}
+    old, new = cast("dict[str, Any]", left), cast("dict[str, Any]", right)
+    return sorted(
+        name
+        for name in (old.keys() | new.keys()) - passed
+        if (name in old, old.get(name)) != (name in new, new.get(name))
+    )

@@ -20,10 +20,10 @@ from flowfabric.contract.backend import Stores
 from flowfabric.contract.errors import FlowFabricError, Unavailable
 from flowfabric.contract.ids import ClaimId, Kind
 from flowfabric.contract.lease import Lease, LeaseClaim
-from flowfabric.deadlines import within
+from flowfabric.deadlines import take_cancellation, within
 from flowfabric.telemetry import log
 from flowfabric.virtual_time import loop_time
-from flowfabric.worker.settling import pause_s, take_cancellation
+from flowfabric.worker.leases import pause_s
 
 _LOG: Final = log.get_logger("flowfabric.worker")
 
@@ -35,8 +35,8 @@ RECOVERY_DEADLINE_S: Final = 3.0
 FAILURES_PER_WARNING: Final = 50
 
 
-class Claimed(msgspec.Struct, frozen=True):
-    """What a claim came to."""
+class ClaimResult(msgspec.Struct, frozen=True):
+    """The leases of one claim."""
 
     leases: tuple[Lease, ...]
     obtained_at: float
@@ -56,7 +56,7 @@ class ClaimIds:
         return ClaimId(str(uuid.UUID(int=self._chance.getrandbits(128), version=4)))
 
 
-async def claim_until_answered(stores: Stores, command: LeaseClaim) -> Claimed:
+async def claim_until_answered(stores: Stores, command: LeaseClaim) -> ClaimResult:
     """Claim, waiting out an unavailable store; an empty answer is an answer. The command has its claim id.
 
     When cancelled it finds out what it was granted and then returns that, instead of raising.
@@ -67,7 +67,7 @@ async def claim_until_answered(stores: Stores, command: LeaseClaim) -> Claimed:
         while True:
             try:
                 leases = (await stores.lease.claim(command)).leases
-                return Claimed(leases, asked_at if failures else loop_time())
+                return ClaimResult(leases, asked_at if failures else loop_time())
             except FlowFabricError as error:
                 pause = pause_s(failures, PAUSE_MAX_S)
                 if not isinstance(error, Unavailable):
@@ -78,7 +78,7 @@ async def claim_until_answered(stores: Stores, command: LeaseClaim) -> Claimed:
             await asyncio.sleep(pause)
     except asyncio.CancelledError:
         take_cancellation()
-        return Claimed(await _recover(stores, command), asked_at, was_cancelled=True)
+        return ClaimResult(await _recover(stores, command), asked_at, was_cancelled=True)
 
 
 async def _recover(stores: Stores, command: LeaseClaim) -> tuple[Lease, ...]:
@@ -90,7 +90,7 @@ async def _recover(stores: Stores, command: LeaseClaim) -> tuple[Lease, ...]:
                 return (await stores.lease.claim(again)).leases
         except (FlowFabricError, TimeoutError) as error:
             if tries == RECOVERY_TRIES - 1:
-                said = str(error) or f"no answer within {RECOVERY_DEADLINE_S:g} s"
-                _LOG.warning("claim_outcome_unknown", claim_id=command.claim_id, error=said)
+                problem = str(error) or f"no answer within {RECOVERY_DEADLINE_S:g} s"
+                _LOG.warning("claim_outcome_unknown", claim_id=command.claim_id, error=problem)
         await asyncio.sleep(pause_s(tries))
     return ()

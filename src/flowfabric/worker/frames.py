@@ -16,10 +16,9 @@ from flowfabric.contract.backend import Stores
 from flowfabric.contract.errors import FlowFabricError, Misuse, RetentionLimitExceeded, Unavailable
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.states import FrameMode
-from flowfabric.contract.stream import FrameInput, FramesAppended, StreamAppend
+from flowfabric.contract.stream import FrameInput, StreamAppend
 from flowfabric.payloads.settings import frame_bytes_max
 from flowfabric.worker.leases import HeldLease
-from flowfabric.worker.settling import persist
 
 LINGER_S: Final = 0.01
 """How long a buffered frame may wait for company."""
@@ -36,28 +35,10 @@ FRAME_ENVELOPE_BYTES: Final = 320
 class FrameWriter:
     """Writes the frames of one attempt under one lease. Belongs to one event loop."""
 
-    __slots__ = (
-        "_acked",
-        "_attempt_index",
-        "_closed",
-        "_durable",
-        "_error",
-        "_held",
-        "_last",
-        "_progressed",
-        "_queue",
-        "_queued_bytes",
-        "_sender",
-        "_stores",
-        "_timer",
-        "last_frame_id",
-    )
-
     def __init__(self, stores: Stores, held: HeldLease) -> None:
         lease = held.lease
         self._stores = stores
         self._held = held
-        self._attempt_index: int = lease.attempt_index
         self._last: int = lease.frame_sequence
         self._acked: int = lease.frame_sequence
         policy = lease.policy.stream_policy
@@ -69,7 +50,6 @@ class FrameWriter:
         self._progressed: asyncio.Event = asyncio.Event()
         self._error: FlowFabricError | None = None
         self._closed: bool = False
-        self.last_frame_id: str | None = None
 
     async def write(
         self,
@@ -161,11 +141,8 @@ class FrameWriter:
         try:
             while self._queue and self._error is None:
                 batch = self._take_batch()
-                reply: FramesAppended = await persist(
-                    self._held, "stream.append", self._stores.stream.append, batch
-                )
+                await self._held.persist(self._stores.stream.append, batch)
                 self._acked = batch.frames[-1].sequence
-                self.last_frame_id = reply.last_frame_id
                 self._progressed.set()
         except FlowFabricError as error:
             self._fail(error)
@@ -187,7 +164,7 @@ class FrameWriter:
         self._queued_bytes -= size
         return StreamAppend(
             execution_id=self._held.lease.execution_id,
-            attempt_index=self._attempt_index,
+            attempt_index=self._held.lease.attempt_index,
             fence=self._held.lease.fence,
             frames=tuple(frames),
         )

@@ -5,7 +5,7 @@ once; while nothing answers it is kept, however long that takes, and the next an
 watches whether the worker's loop makes progress: it warns, naming the task, and stops renewing a lease when the loop
 has been stuck for longer than the attempt may take (else ten lives of the lease). It sends the worker's heartbeat as
 well, which registers the worker again when the registry has forgotten it; at once when a lease has run out, because
-somebody may have taken this worker for dead.
+this worker may have been taken for dead.
 """
 
 from __future__ import annotations
@@ -38,8 +38,7 @@ from flowfabric.contract.worker import WorkerHeartbeat, WorkerListen, WorkerRegi
 from flowfabric.deadlines import within
 from flowfabric.telemetry import log, metrics
 from flowfabric.virtual_time import clock_of, is_virtual
-from flowfabric.worker.leases import NOT_KEPT, RENEWAL_PART, UNHEALTHY_AFTER, HeldLease, is_lost, loss_reason
-from flowfabric.worker.settling import pause_s
+from flowfabric.worker.leases import NOT_KEPT, RENEWAL_PART, UNHEALTHY_AFTER, HeldLease, loss_reason, pause_s
 
 _LOG: Final = log.get_logger("flowfabric.worker")
 
@@ -61,7 +60,7 @@ EARLIER_SERVER_PAUSE_S: Final = 60.0
 
 
 TESTED: Final[WeakKeyDictionary[Stores, WeakSet[LeaseKeeper]]] = WeakKeyDictionary()
-"""Stores whose clock a test moves, and whoever keeps leases there."""
+"""Stores whose clock a test moves, and their lease keepers."""
 
 
 def lease_ttl_ms(stores: Stores, lease_ttl: Duration | None) -> int:
@@ -112,7 +111,7 @@ class LeaseKeeper:
         self._watched_thread = threading.get_ident()
         self._held: dict[str, HeldLease] = {}
         self._calls: set[asyncio.Task[None]] = set()
-        self._said_alive_at = self._now()
+        self._beat_at = self._now()
         self._heart_beating = False
         self._news_at: float | None = None
         """From when on the registration is to be sent, which has changed."""
@@ -126,7 +125,7 @@ class LeaseKeeper:
         self._keeping: asyncio.Task[None] | None = None
         self._listening: asyncio.Task[None] | None = None
         self._stores: Stores | None = None
-        """Those of the thread."""
+        """The thread's own stores."""
 
     def start(self) -> None:
         """Start the thread; where the worker's loop goes by a time of its own, it is done there."""
@@ -172,7 +171,7 @@ class LeaseKeeper:
                 held.asked_at = self._now()
                 await self._renew(self._shared, held)
         if self._registration is not None:
-            await self._say_alive(self._shared, self._registration)
+            await self._send_heartbeat(self._shared, self._registration)
 
     async def stop(self) -> None:
         """End the thread and close what it opened."""
@@ -272,7 +271,7 @@ class LeaseKeeper:
         if registration is None or self._heart_beating:
             return
         has_news = self._news_at is not None and now >= self._news_at
-        if has_news or now - self._said_alive_at >= registration.liveness_ttl_ms / 3_000:
+        if has_news or now - self._beat_at >= registration.liveness_ttl_ms / 3_000:
             self._heart_beating = True
             self._call(self._beat(stores, registration))
 
@@ -294,32 +293,32 @@ class LeaseKeeper:
                 )
         except Refused as error:
             metrics.lease_renewed("error")
-            if is_lost(error):
-                self._lost(held, loss_reason(error))
+            if (reason := loss_reason(error)) is not None:
+                self._drop(held, reason)
             else:
-                self._failed(held, str(error))
+                self._count_failure(held, str(error))
         except Exception as error:  # the thread must outlive whatever a store raises
             metrics.lease_renewed("error")
-            self._failed(held, str(error) or "no answer in time")
+            self._count_failure(held, str(error) or "no answer in time")
         else:
             held.renewed(asked_at, renewed.lease_expires_at_ms)
             metrics.lease_renewed("ok")
         finally:
             held.renewing = False
 
-    def _failed(self, held: HeldLease, error: str) -> None:
+    def _count_failure(self, held: HeldLease, error: str) -> None:
         held.failures += 1
         if held.failures == UNHEALTHY_AFTER:
             _LOG.warning(
                 "lease_unhealthy", execution_id=held.lease.execution_id, failures=held.failures, error=error
             )
 
-    def _lost(self, held: HeldLease, reason: str) -> None:
+    def _drop(self, held: HeldLease, reason: str) -> None:
         if self._held.pop(held.lease.lease_id, None) is None:
             return  # its holder let go of it while the renewal was under way
         held.lose(reason)
         if reason in TAKEN_FOR_DEAD:
-            self._said_alive_at = float("-inf")
+            self._beat_at = float("-inf")
 
     def _give_up(self, held: HeldLease) -> None:
         _LOG.error(
@@ -329,7 +328,7 @@ class LeaseKeeper:
             blocked_s=round(self._now() - self._progress_at, 1),
             reason="the event loop has been blocked for too long",
         )
-        self._lost(held, "event_loop_blocked")
+        self._drop(held, "event_loop_blocked")
 
     async def _beat(self, stores: Stores, registration: WorkerRegister) -> None:
         try:
@@ -339,19 +338,19 @@ class LeaseKeeper:
                     if self._registration is registration:
                         self._news_at = None
                 else:
-                    await self._say_alive(stores, registration)
-            self._said_alive_at = self._now()
+                    await self._send_heartbeat(stores, registration)
+            self._beat_at = self._now()
         except Exception as error:  # the thread must outlive whatever a store raises
             _LOG.warning("heartbeat_failed", error=str(error) or "no answer in time")
             # Try again after a while, not at the next tick.
             later_s = registration.liveness_ttl_ms / 6_000
-            self._said_alive_at = self._now() - later_s
+            self._beat_at = self._now() - later_s
             if self._news_at is not None:
                 self._news_at = self._now() + later_s
         finally:
             self._heart_beating = False
 
-    async def _say_alive(self, stores: Stores, registration: WorkerRegister) -> None:
+    async def _send_heartbeat(self, stores: Stores, registration: WorkerRegister) -> None:
         try:
             await stores.worker.heartbeat(
                 WorkerHeartbeat(

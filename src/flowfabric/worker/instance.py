@@ -1,4 +1,4 @@
-"""One worker instance as the store knows it: what it is registered as, what it claims, and who renews its leases.
+"""One worker instance as the store knows it: its registration, its claims, and the keeper of its leases.
 
 The worker that runs tasks and the client that claims them by hand are both one. It is made in the process that it works
 in, and what that process forks can use nothing of it.
@@ -21,7 +21,6 @@ from flowfabric.deadlines import within
 from flowfabric.signals import shield_forks
 from flowfabric.telemetry import log
 from flowfabric.worker.heartbeat import BLOCKED_WARNING_S, LeaseKeeper, StoresFactory, lease_ttl_ms
-from flowfabric.worker.identity import check_process
 
 _LOG: Final = log.get_logger("flowfabric.worker")
 
@@ -83,13 +82,19 @@ class Instance:
         )
 
     def check_process(self) -> None:
-        """Refuse to go on in a process that was forked from the one that made it."""
-        check_process(self._made_in)
+        """Refuse to go on in a process that was forked from the one that made it.
+
+        They would be one instance to the store, and a run that one of them claims would run in each.
+        """
+        if self._made_in != os.getpid():
+            raise Misuse(
+                "this worker was made before the process forked: make one in each process, after the fork"
+            )
 
     def open(self, noted: WorkerRegister | None = None) -> LeaseKeeper:
-        """Keep it from what this process forks, and return who renews its leases once started.
+        """Keep it from this process's forks, and return its lease keeper, not yet started.
 
-        `noted` is the registration with what the worker notes about itself.
+        `noted` is the registration with the worker's current state.
         """
         self.check_process()
         keep_from_forks(self._stores)
@@ -104,7 +109,7 @@ class Instance:
         return self.keeper
 
     async def leave(self) -> None:
-        """Leave the registry, so that nobody counts on it; it would lapse by itself."""
+        """Leave the registry, now; its entry would lapse by itself."""
         command = WorkerMarkDead(
             worker_instance=self.registration.worker_instance,
             namespace=self.registration.namespace,

@@ -1,4 +1,4 @@
-"""One lease as its holder sees it: what is known about its health, and how its loss reaches whoever works under it.
+"""A lease as its holder sees it: its health, its loss, and the calls that are repeated under it.
 
 The renewal thread writes here and the worker's event loop reads, so every attribute is a plain value whose assignment
 is atomic. Times are seconds by the clock of the worker's event loop, except where a name ends in `_ms`.
@@ -7,18 +7,38 @@ is atomic. Times are seconds by the clock of the worker's event loop, except whe
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import random
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final, TypeVar
 
-from flowfabric.contract.errors import ExecutionNotActive, FlowFabricError, Refused
-from flowfabric.contract.lease import Lease
+from flowfabric.contract.errors import (
+    ExecutionNotActive,
+    FlowFabricError,
+    Refused,
+    ResourceExhausted,
+    Unavailable,
+)
+from flowfabric.contract.lease import Lease, LeaseRelease
+from flowfabric.contract.operations import OPERATIONS
 from flowfabric.contract.states import TerminalOutcome
+from flowfabric.telemetry import log
 from flowfabric.virtual_time import clock_of
 
+_LOG: Final = log.get_logger("flowfabric.worker")
+
+Command = TypeVar("Command")
+Reply = TypeVar("Reply")
+
+OPERATION_OF: Final = {operation.command: operation for operation in OPERATIONS.values()}
+FIRST_PAUSE_S: Final = 0.05
+PAUSE_MAX_S: Final = 2.0
+TRIES_MAX: Final = 10_000
+
+DRAINING: Final = "draining"
 EXECUTION_DEADLINE: Final = "execution_deadline"
 CANCELLED: Final = "cancelled"
-"""Somebody wanted it: no reason to worry."""
+"""A deliberate cancel, which is logged without a warning."""
 NOT_KEPT: Final = "not_kept"
 """Its worker has stopped to renew it."""
 UNHEALTHY_AFTER: Final = 3
@@ -49,21 +69,6 @@ OVER: Final = LOST_CODES | {EXECUTION_DEADLINE, *(outcome.value for outcome in T
 
 class HeldLease:
     """A lease this process holds."""
-
-    __slots__ = (
-        "_loop",
-        "asked_at",
-        "failures",
-        "lease",
-        "lost_reason",
-        "now",
-        "on_lost",
-        "renewed_at",
-        "renewing",
-        "stall_limit_s",
-        "store_offset_ms",
-        "ttl_s",
-    )
 
     def __init__(self, lease: Lease, on_lost: Callable[[str], None], obtained_at: float) -> None:
         """Start to hold a lease that was asked for at `obtained_at`; `on_lost` is called later in this event loop."""
@@ -115,24 +120,59 @@ class HeldLease:
         """Note that the lease is gone, once, and tell its holder."""
         if self.lost_reason is None:
             self.lost_reason = reason
-            with suppress(RuntimeError):  # the loop is closed: there is nobody to tell
+            with suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(self.on_lost, reason)
 
     def is_lost_by(self, error: FlowFabricError) -> bool:
         """Say whether a refusal means that the lease is gone, and note it then."""
-        if not (isinstance(error, Refused) and is_lost(error)):
-            return False
-        self.lose(loss_reason(error))
-        return True
+        reason = loss_reason(error)
+        if reason is not None:
+            self.lose(reason)
+        return reason is not None
+
+    async def persist(self, call: Callable[[Command], Awaitable[Reply]], command: Command) -> Reply:
+        """Make a call, and repeat it while the store is unavailable and the lease is kept.
+
+        The call must be safe to repeat, by its fence or its frame sequences. An outage may then last: no other worker
+        takes over while the store is away.
+
+        Raises: the store's refusal, or the last `Unavailable` once the lease is gone.
+        """
+        for tries in range(TRIES_MAX):
+            try:
+                return await call(command)
+            except (Unavailable, ResourceExhausted) as error:
+                if self.lost_reason is not None:
+                    raise
+                if tries == 0:
+                    execution_id = self.lease.execution_id
+                    _LOG.warning(
+                        "call_repeated", op=_name_of(command), execution_id=execution_id, error=error.code
+                    )
+            await asyncio.sleep(pause_s(tries))
+        raise Unavailable(f"{_name_of(command)} was not answered in {TRIES_MAX} tries")
 
 
-def is_lost(error: Refused) -> bool:
-    """Say whether a refusal means that the lease is gone."""
-    return error.code in LOST_CODES
+def _name_of(command: Any) -> str:
+    operation = OPERATION_OF.get(command.__class__)
+    return operation.name if operation is not None else "payload.read"
 
 
-def loss_reason(error: Refused) -> str:
-    """Name why a lease is gone: how the run ended, else the refusal's code."""
+def pause_s(tries: int, longest_s: float = PAUSE_MAX_S) -> float:
+    """Return how long to wait after that many failures in a row: doubling, bounded, half to all of it by chance."""
+    bound = min(longest_s, FIRST_PAUSE_S * 2.0 ** min(tries, 16))
+    return bound * (0.5 + random.random() / 2)  # noqa: S311 -- spreads load, protects nothing
+
+
+def release_of(lease: Lease, reason: str) -> LeaseRelease:
+    """Return the command that hands a run back for another attempt."""
+    return LeaseRelease(execution_id=lease.execution_id, fence=lease.fence, reason=reason)
+
+
+def loss_reason(error: FlowFabricError) -> str | None:
+    """Name why a lease is gone: how the run ended, else the refusal's code. None if the error means no loss."""
+    if not isinstance(error, Refused) or error.code not in LOST_CODES:
+        return None
     if isinstance(error, ExecutionNotActive):
         outcome = error.details.get("terminal_outcome")
         if isinstance(outcome, str) and outcome != "none":

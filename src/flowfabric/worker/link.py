@@ -1,4 +1,4 @@
-"""What a worker and a process that runs one attempt for it say to each other: records on a socket.
+"""The messages between a worker and a process that runs an attempt for it: records on a socket.
 
 Commands and replies are those of the contract, so that a handler's context does the same in both places.
 """
@@ -6,38 +6,20 @@ Commands and replies are those of the contract, so that a handler's context does
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 import msgspec
 
-from flowfabric.contract.errors import Detail, FlowFabricError, from_code
-from flowfabric.contract.execution import (
-    ExecutionComplete,
-    ExecutionDelay,
-    ExecutionFail,
-    ExecutionWaitChildren,
-)
-from flowfabric.contract.lease import Lease, LeaseRelease
+from flowfabric.contract.errors import FlowFabricError, from_code
+from flowfabric.contract.lease import Lease
 from flowfabric.contract.operations import OPERATIONS
-from flowfabric.contract.suspension import Suspend
 from flowfabric.telemetry import log
-from flowfabric.worker.earlier_attempts import Past
+from flowfabric.worker.attempt import Ending
+from flowfabric.worker.handing_back import Past
 
 HEAD: Final = struct.Struct("!I")
-
-_ENDINGS: Final[Mapping[str, type[msgspec.Struct]]] = {
-    kind.__name__: kind
-    for kind in (
-        ExecutionComplete,
-        ExecutionFail,
-        ExecutionDelay,
-        ExecutionWaitChildren,
-        Suspend,
-        LeaseRelease,
-    )
-}
 
 
 class Source(msgspec.Struct, frozen=True, kw_only=True):
@@ -80,7 +62,7 @@ class Health(msgspec.Struct, frozen=True, tag=True):
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """What a call came to."""
+    """The reply to a call, or its error."""
 
     number: int
     reply_type: str = ""
@@ -135,7 +117,7 @@ def command_of(call: Call) -> Any:
 
 
 def answer_of(number: int, reply: msgspec.Struct | FlowFabricError) -> Answer:
-    """Write a reply, or what was raised instead."""
+    """Write a reply, or the error instead."""
     if isinstance(reply, FlowFabricError):
         return Answer(number=number, error=(reply.code, reply.message, dict(reply.details)))
     return Answer(number=number, reply_type=type(reply).__name__, reply=_ENCODER.encode(reply))
@@ -144,15 +126,11 @@ def answer_of(number: int, reply: msgspec.Struct | FlowFabricError) -> Answer:
 def reply_of(operation: str, answer: Answer) -> Any:
     """Read a reply.
 
-    Raises: what the operation raised.
+    Raises: the operation's error.
     """
     if answer.error is not None:
-        code, message, details = answer.error
-        known: dict[str, Detail] = details
-        raise from_code(code, message, known)
-    return _decode(
-        answer.reply, {kind.__name__: kind for kind in OPERATIONS[operation].replies}, answer.reply_type
-    )
+        raise from_code(*answer.error)
+    return _decode(answer.reply, OPERATIONS[operation].replies, answer.reply_type)
 
 
 def ended_with(report: msgspec.Struct | None) -> Ended:
@@ -164,11 +142,11 @@ def ended_with(report: msgspec.Struct | None) -> Ended:
 
 def report_of(ended: Ended) -> Any:
     """Read how an attempt ended."""
-    return _decode(ended.report, _ENDINGS, ended.report_type) if ended.report_type else None
+    return _decode(ended.report, get_args(Ending), ended.report_type) if ended.report_type else None
 
 
-def _decode(data: bytes, kinds: Mapping[str, type[msgspec.Struct]], name: str) -> Any:
-    return msgspec.msgpack.decode(data, type=kinds[name])
+def _decode(data: bytes, kinds: Iterable[type[msgspec.Struct]], name: str) -> Any:
+    return msgspec.msgpack.decode(data, type=next(kind for kind in kinds if kind.__name__ == name))
 
 
 class Remote:

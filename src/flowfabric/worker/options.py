@@ -64,7 +64,7 @@ def suggest(error: BaseException, options: Iterable[str]) -> str:
     return f"; did you mean {near[0]}=?" if near else ""
 
 
-def limited(
+def policy_fields(
     kind: str,
     arguments: Sequence[str],
     *,
@@ -99,13 +99,7 @@ def limited(
         raise Misuse(
             f"task {kind}: per= says for what max_running=, rate= or run_rate= counts: give one of them"
         )
-    if quota is not None:
-        found["quota_ids"] = _names(quota)
-    if budget is not None:
-        found["budget_ids"] = _names(budget)
-    if estimate is not None:
-        found["estimate"] = dict(estimate)
-    return found
+    return found | _limit_fields(quota, budget, estimate)
 
 
 def with_limits(
@@ -116,6 +110,13 @@ def with_limits(
     estimate: Mapping[str, int] | None = None,
 ) -> ExecutionPolicy | None:
     """Return a policy with these limits instead of its own; with none of them, the policy."""
+    fields = _limit_fields(quota, budget, estimate)
+    return replace(policy or ExecutionPolicy(), **fields) if fields else policy
+
+
+def _limit_fields(
+    quota: Names | None, budget: Names | None, estimate: Mapping[str, int] | None
+) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     if quota is not None:
         fields["quota_ids"] = _names(quota)
@@ -123,7 +124,7 @@ def with_limits(
         fields["budget_ids"] = _names(budget)
     if estimate is not None:
         fields["estimate"] = dict(estimate)
-    return replace(policy or ExecutionPolicy(), **fields) if fields else policy
+    return fields
 
 
 def _names(values: Names) -> tuple[str, ...]:

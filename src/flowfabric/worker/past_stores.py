@@ -1,4 +1,4 @@
-"""What a handler finds instead of a store when a history is played to it: what was kept, and nothing to change."""
+"""Stands in for the store while a history is played to a handler: reads come from the history, writes are dropped."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import hashlib
 from types import SimpleNamespace
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from flowfabric.contract.errors import AboutChanged, Misuse
 from flowfabric.contract.execution import ExecutionContext, ResultUnion
 from flowfabric.contract.flow import FlowCall, FlowCalled
@@ -14,7 +16,9 @@ from flowfabric.contract.relations import end_key
 from flowfabric.contract.signal import SignalInfo
 from flowfabric.contract.step import Journal, StepsStored
 from flowfabric.contract.suspension import WaitpointCreate, WaitpointInfo
-from flowfabric.worker.history import Called, History
+from flowfabric.worker.history import History
+
+_TOKEN: Final = "played"  # noqa: S105 -- it opens nothing
 
 
 class PastStores:
@@ -26,7 +30,7 @@ class PastStores:
     def __init__(self, history: History) -> None:
         self._history: History = history
         self._waitpoints: dict[str, WaitpointInfo] = {each.key: each for each in history.journal.waitpoints}
-        self._called: dict[str, Called] = {each.name: each for each in history.called}
+        self._called = {each.name: each for each in history.called}
         self.submitted: list[str] = []
         """The names of tasks that it starts now, and does not wait for."""
         self.step: SimpleNamespace = SimpleNamespace(list=self._list_steps, store=self._store_steps)
@@ -58,7 +62,7 @@ class PastStores:
         if known is not None and not known.is_early:
             if digest not in ("", known.digest):
                 raise AboutChanged
-            return _without_links(known)
+            return replace(known, links=(), url="", token=_TOKEN)
         now_ms = self._history.read_at_ms
         length_ms = command.expires_in_ms
         return WaitpointInfo(
@@ -67,7 +71,7 @@ class PastStores:
             created_at_ms=now_ms,
             expires_at_ms=None if length_ms is None else now_ms + length_ms,
             digest=digest,
-            token="played",  # noqa: S106 -- it opens nothing
+            token=_TOKEN,
         )
 
     async def _call(self, command: FlowCall) -> FlowCalled:
@@ -100,18 +104,5 @@ class PastStores:
         return await asyncio.get_running_loop().create_future()  # it has not ended
 
 
-def _without_links(waitpoint: WaitpointInfo) -> WaitpointInfo:
-    """Return a waitpoint that nobody is told of."""
-    return WaitpointInfo(
-        waitpoint_id=waitpoint.waitpoint_id,
-        key=waitpoint.key,
-        created_at_ms=waitpoint.created_at_ms,
-        expires_at_ms=waitpoint.expires_at_ms,
-        digest=waitpoint.digest,
-        signals=waitpoint.signals,
-        token="played",  # noqa: S106 -- it opens nothing
-    )
-
-
 async def _do_nothing(_: object) -> None:
-    """Answer what only tells."""
+    """Accept a write that has no reply."""

@@ -15,23 +15,17 @@ from pathlib import Path
 from typing import Final
 
 from flowfabric.backends.losses import PROCESS_LOST
+from flowfabric.backends.registered import all_workers
 from flowfabric.backends.urls import has_credentials
 from flowfabric.client.tokens import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
 from flowfabric.contract.errors import FlowFabricError, Misuse
 from flowfabric.contract.ids import Namespace
-from flowfabric.contract.worker import WorkerList, WorkerMarkDead
+from flowfabric.contract.worker import WorkerMarkDead
 from flowfabric.deadlines import within
 from flowfabric.signals import install_signals
 from flowfabric.telemetry import log
 from flowfabric.worker.child_process import say_exit
-from flowfabric.worker.entry import (
-    DONE,
-    MISUSE,
-    REFUSED,
-    URL_VARIABLE,
-    WorkerSettings,
-    open_stores,
-)
+from flowfabric.worker.entry import DONE, MISUSE, REFUSED, URL_VARIABLE, WorkerSettings, open_stores
 from flowfabric.worker.identity import instance_ending, mint_mark
 from flowfabric.worker.loading import watched_files
 
@@ -66,11 +60,11 @@ class _Supervisor:
     def __init__(self, settings: WorkerSettings) -> None:
         self._settings = settings
         self._children: set[asyncio.subprocess.Process] = set()
-        self._told: set[int] = set()
+        self._signalled: set[int] = set()
         """Children that were told to stop."""
         self._reporting: set[asyncio.Task[None]] = set()
         self._marks: dict[int, str] = {}
-        """What their instances are known by."""
+        """The marks in the names of their instances, by process id."""
         self._signals = 0
         self._exit_code = DONE
         self._generation = 0
@@ -81,7 +75,7 @@ class _Supervisor:
     def _is_stopping(self) -> bool:
         return self._signals > 0
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         self._news.set_result(None)
         self._news = asyncio.get_running_loop().create_future()
 
@@ -90,9 +84,9 @@ class _Supervisor:
         self._signals += 1
         for child in tuple(self._children):
             if child.returncode is None:
-                self._told.add(child.pid)
+                self._signalled.add(child.pid)
                 child.send_signal(signal.SIGKILL if self._signals > 2 else signal.SIGTERM)
-        self._tell()
+        self._notify()
 
     async def run(self) -> int:
         keepers = [
@@ -167,7 +161,7 @@ class _Supervisor:
         self._children.add(child)
         self._marks[child.pid] = mark
         if self._is_stopping:
-            self._told.add(child.pid)
+            self._signalled.add(child.pid)
             child.send_signal(signal.SIGTERM)  # the signal came while it was being started
         return child
 
@@ -175,12 +169,12 @@ class _Supervisor:
         code = await child.wait()
         self._children.discard(child)
         mark = self._marks.pop(child.pid, None)
-        was_told = child.pid in self._told
-        self._told.discard(child.pid)
-        if not was_told:
+        was_signalled = child.pid in self._signalled
+        self._signalled.discard(child.pid)
+        if not was_signalled:
             _LOG.warning("process_ended", pid=child.pid, code=code)
         if mark is not None and code not in (DONE, *HOPELESS):
-            reason = "killed while it drained" if was_told else f"{PROCESS_LOST}: {say_exit(code)}"
+            reason = "killed while it drained" if was_signalled else f"{PROCESS_LOST}: {say_exit(code)}"
             ending = instance_ending(child.pid, mark)
             reporting = asyncio.create_task(report_death(self._settings, ending, reason))
             self._reporting.add(reporting)
@@ -192,7 +186,7 @@ class _Supervisor:
         ended = asyncio.ensure_future(self._reap(child))
         while not (ended.done() or self._is_stopping):
             if self._generation != generation:
-                self._told.add(child.pid)
+                self._signalled.add(child.pid)
                 child.send_signal(signal.SIGTERM)
                 return None
             await asyncio.wait((ended, self._news), return_when=asyncio.FIRST_COMPLETED)
@@ -217,32 +211,24 @@ class _Supervisor:
                 )
                 seen = now
                 self._generation += 1
-                self._tell()
+                self._notify()
                 _LOG.info("app_reloads", changed=changed[:5])
 
 
 async def report_death(settings: WorkerSettings, ending: str, reason: str) -> None:
-    """Tell the store that a process has died, so that others take over at once what it ran, and know why."""
+    """Tell the store that a process has died, so that others take over its runs at once, and know why."""
     namespace = Namespace(settings.namespace)
     try:
         async with (
             within(REPORT_DEADLINE_S),
             open_stores(settings.url, token=settings.token, timers=False) as opened,
         ):
-            command = WorkerList(namespace=namespace)
-            while True:
-                page = await opened.stores.worker.list(command)
-                for found in page.workers:
-                    if found.worker_instance.endswith(ending):
-                        await opened.stores.worker.mark_dead(
-                            WorkerMarkDead(
-                                worker_instance=found.worker_instance, namespace=namespace, reason=reason
-                            )
-                        )
-                        return
-                if page.next_cursor is None:
-                    return
-                command = WorkerList(namespace=namespace, cursor=page.next_cursor)
+            for found in await all_workers(opened.stores.worker.list, namespace):
+                if found.worker_instance.endswith(ending):
+                    command = WorkerMarkDead(
+                        worker_instance=found.worker_instance, namespace=namespace, reason=reason
+                    )
+                    await opened.stores.worker.mark_dead(command)
     except (FlowFabricError, TimeoutError, OSError) as error:
         _LOG.warning(
             "process_death_unreported", error=str(error) or f"no answer within {REPORT_DEADLINE_S:g} s"
@@ -265,27 +251,22 @@ def _stamps(reference: str) -> dict[Path, tuple[int, int]]:
 
 
 def arguments_of(settings: WorkerSettings, number: int) -> list[str]:
-    """Write settings as arguments of `python -m flowfabric.worker`; what is secret goes by the environment.
+    """Write settings as arguments of `python -m flowfabric.worker`; secrets go by the environment.
 
     `number` is which of the processes they are for.
     """
-    arguments = [
-        settings.app,
-        *([] if has_credentials(settings.url) else ["--url", settings.url]),
-        "--namespace",
-        settings.namespace,
-        "--concurrency",
-        str(settings.concurrency),
-        "--lease-ttl",
-        str(settings.lease_ttl_s),
-        "--drain-timeout",
-        str(settings.drain_timeout_s),
-        "--log-level",
-        settings.log_level,
-        "--log-format",
-        settings.log_format,
-        "--supervised",
-    ]
+    arguments = [settings.app, "--supervised"]
+    if not has_credentials(settings.url):
+        arguments += ["--url", settings.url]
+    for option, value in {
+        "--namespace": settings.namespace,
+        "--concurrency": settings.concurrency,
+        "--lease-ttl": settings.lease_ttl_s,
+        "--drain-timeout": settings.drain_timeout_s,
+        "--log-level": settings.log_level,
+        "--log-format": settings.log_format,
+    }.items():
+        arguments += [option, str(value)]
     if settings.worker_id is not None:
         arguments += ["--worker-id", settings.worker_id]
     for lane in settings.lanes:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -60,12 +61,15 @@ class Slots:
             found = self.try_reserve(claimer, kinds)
             if found is not None:
                 return found
-            waiter = asyncio.get_running_loop().create_future()
-            self._waiting.add(waiter)
-            try:
-                await waiter
-            finally:
-                self._waiting.discard(waiter)
+            await self._wait_for_change()
+
+    async def _wait_for_change(self) -> None:
+        waiter = asyncio.get_running_loop().create_future()
+        self._waiting.add(waiter)
+        try:
+            await waiter
+        finally:
+            self._waiting.discard(waiter)
 
     def try_reserve(self, claimer: int, kinds: tuple[Kind, ...]) -> Reservation | None:
         """Set slots aside for what can be claimed now; None when there is no room."""
@@ -105,8 +109,8 @@ class Slots:
             self._has_plenty = granted >= reservation.size
         for kind in reservation.capped:
             self._of_kind[kind] -= reservation.size
-        if reservation.capped or self._capped_claim is not None:
-            self._end_capped_claim()
+        if self._capped_claim is not None and self._capped_claim is asyncio.current_task():
+            self._capped_claim = None
         self.wake()
 
     def take_restart(self, claimer: int) -> bool:
@@ -137,7 +141,7 @@ class Slots:
         self.wake()
 
     def note_stuck(self, kind: str, change: int) -> None:
-        """Count handlers that are stuck, one more or less. What is stuck goes on counting towards its kind's cap."""
+        """Count handlers that are stuck, one more or less. They still count towards their task's cap."""
         self.stuck += change
         if kind in self._caps:
             self._stuck_of_kind[kind] += change
@@ -161,43 +165,14 @@ class Slots:
         self.wake()
 
     def wake(self) -> None:
-        """Have everybody who waits look again."""
+        """Have all waiters check their condition again."""
         for waiter in self._waiting:
             if not waiter.done():
                 waiter.set_result(None)
 
-    async def wait_idle(
-        self, timeout_s: float, hurry: asyncio.Event | None, is_enough: Callable[[], bool] = lambda: False
-    ) -> bool:
-        """Wait until no handler runs, or it is enough, or the timeout, or `hurry` is set; say whether none runs.
-
-        Nobody waits for those that are stuck.
-        """
-        if self.running == self.stuck:
-            return True
-        loop = asyncio.get_running_loop()
-        hurried = loop.create_task(hurry.wait()) if hurry is not None else None
-        try:
+    async def wait_idle(self, timeout_s: float, is_enough: Callable[[], bool] = lambda: False) -> None:
+        """Wait until only stuck handlers run, `is_enough` holds, or the time is over."""
+        with suppress(TimeoutError):
             async with within(timeout_s):
-                while (
-                    self.running > self.stuck
-                    and not is_enough()
-                    and not (hurried is not None and hurried.done())
-                ):
-                    waiter = loop.create_future()
-                    self._waiting.add(waiter)
-                    try:
-                        watched = [waiter] if hurried is None else [waiter, hurried]
-                        await asyncio.wait(watched, return_when=asyncio.FIRST_COMPLETED)
-                    finally:
-                        self._waiting.discard(waiter)
-        except TimeoutError:
-            return self.running == self.stuck
-        finally:
-            if hurried is not None:
-                hurried.cancel()
-        return self.running == self.stuck
-
-    def _end_capped_claim(self) -> None:
-        if self._capped_claim is asyncio.current_task():
-            self._capped_claim = None
+                while self.running > self.stuck and not is_enough():
+                    await self._wait_for_change()

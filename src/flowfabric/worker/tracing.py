@@ -34,7 +34,7 @@ def reporting(lease: Lease) -> AbstractContextManager[Any]:
     return trace.continued(lease.traceparent if trace.is_on() else None)
 
 
-async def tell_wait(stores: Stores, lease: Lease) -> None:
+async def record_wait(stores: Stores, lease: Lease) -> None:
     """Record how long the run had waited for this attempt: since its creation, or since the attempt before."""
     if lease.traceparent is None or lease.resumed or not trace.is_on():
         return

@@ -129,7 +129,7 @@ def _tell_of(run: Attempt, call: Call) -> None:
     message = f"{call.place} was never awaited, so it did nothing: write `await` before it"
     if call.sort == "report":
         if not run.is_past:
-            TaskLog(run, run.bound_log(), {}).warning(message)
+            TaskLog(run).warning(message)
         return
     run.never_awaited = run.never_awaited or message
     raise PermanentError(message, category=CATEGORY)
@@ -152,7 +152,7 @@ def look_back(run: Attempt) -> None:
         if each.coroutine not in scheduled and _has_not_begun(each):
             _tell_of(run, each)
         elif each.coroutine in goes_on and each.sort == "work":
-            TaskLog(run, run.bound_log(), {}).warning(
+            TaskLog(run).warning(
                 f"{each.place} had not ended when the task returned, and its result is lost: await it, or cancel it"
             )
 

@@ -1,85 +1,82 @@
-"""Undoing what a run has called: each task that has succeeded undoes its own deeds, in a run of its own.
+"""Undoing a run's calls: each task that has succeeded undoes its own deeds, in a run of its own.
 
-Tasks that have not succeeded do so by themselves; what came before them waits for that.
+Tasks that have not succeeded do so by themselves; earlier calls wait for that.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import suppress
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from flowfabric.contract import limits
-from flowfabric.contract.errors import Refused
 from flowfabric.contract.execution import (
     ExecutionDescribe,
     ExecutionInfo,
     ExecutionReadInfo,
     ExecutionSnapshot,
 )
-from flowfabric.contract.flow import FlowListMembers, MemberInfo
-from flowfabric.contract.flow_graph import FlowMember
+from flowfabric.contract.flow import MemberInfo
 from flowfabric.contract.ids import ExecutionId
-from flowfabric.contract.policies import without_limits
 from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG
 from flowfabric.contract.states import TERMINAL_STATES, PublicState, TerminalOutcome
 from flowfabric.contract.step import UNDOER
 from flowfabric.worker import calls
 from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.errors import HandlerError, PermanentError
-from flowfabric.worker.outcomes import Raw
+from flowfabric.worker.flow_members import RawTask
+from flowfabric.worker.journal import read_members
 from flowfabric.worker.steps import steps_of
+from flowfabric.worker.undo import undoer_of
 
 LOOK_AGAIN_S: Final = 2.0
 
 
-class Called(msgspec.Struct, frozen=True):
-    """What a run has called by one name."""
+class Call(msgspec.Struct, frozen=True):
+    """The tasks of one call."""
 
     name: str
     created_at_ms: int
     tasks: Sequence[ExecutionInfo]
-    """Those that have something to undo, in the order in which they ended."""
+    """The ones with something to undo, in the order in which they ended."""
     is_ordered: bool
     """Some have waited for others."""
 
 
-async def called_by(run: Attempt, ended: ExecutionSnapshot) -> list[Called]:
-    """Return what a run had called and is not undone yet, without what goes on by itself."""
+async def called_by(run: Attempt, ended: ExecutionSnapshot) -> list[Call]:
+    """Return a run's calls that are not undone yet, except the ones that outlive it."""
     undone: set[str] = set()
-    found: list[Called] = []
-    # What had led to a success stays, also when the run was started again since.
+    found: list[Call] = []
+    # Calls that led to a success stay, also when the run was started again since.
     kept_ms = max(
         (each.replayed_at_ms for each in ended.replays if each.outcome == TerminalOutcome.SUCCESS.value),
         default=0,
     )
     has_succeeded = ended.public_state is PublicState.COMPLETED
-    async for member in _members(run, ended.execution_id):
+    for member in await read_members(run.stores, ended.execution_id):
         info = member.execution
         if member.name == UNDOER:
             if info.execution_id != run.lease.execution_id:
                 undone |= {
                     each.execution.tags.get(UNDOES_TAG, "")
-                    async for each in _members(run, info.execution_id)
+                    for each in await read_members(run.stores, info.execution_id)
                     if each.execution.public_state is PublicState.COMPLETED
                 }
         elif info.created_at_ms >= kept_ms and not (member.outlives and has_succeeded):
             parts = [each async for each in _tasks_in(run, member)]
             tasks = sorted((each.execution for each in parts), key=lambda each: each.completed_at_ms or 0)
             is_ordered = any(each.upstream_count for each in parts)
-            found.append(Called(member.name, info.created_at_ms, tasks, is_ordered))
+            found.append(Call(member.name, info.created_at_ms, tasks, is_ordered))
     left = [
         replace(each, tasks=[one for one in each.tasks if one.execution_id not in undone]) for each in found
     ]
     return [each for each in left if each.tasks]
 
 
-async def undo_called(run: Attempt, called: Called, name: str) -> None:
-    """Undo what was called, the last thing first, or all at once where nothing has waited for others."""
+async def undo_called(run: Attempt, called: Call, name: str) -> None:
+    """Undo the tasks of a call, the last one first, or all at once if none has waited for another."""
     failures: list[HandlerError] = []
     to_undo = [each for each in called.tasks if each.public_state is PublicState.COMPLETED]
     if len(to_undo) < len(called.tasks):  # the others do so by themselves
@@ -102,7 +99,7 @@ async def undo_called(run: Attempt, called: Called, name: str) -> None:
 
 
 async def check_may_undo(run: Attempt, execution_id: ExecutionId) -> None:
-    """Refuse to undo for somebody else than the store: anybody may submit a run with the tag of one that undoes."""
+    """Refuse an undoing that the store has not begun: any client may submit a run with that tag."""
     undoer, undone = run.lease.execution_id, execution_id
     while True:
         above = (await _info(run, undoer)).flow_id
@@ -129,24 +126,11 @@ async def _info(run: Attempt, execution_id: str) -> ExecutionInfo:
     return await run.stores.execution.read_info(ExecutionReadInfo(execution_id=ExecutionId(execution_id)))
 
 
-async def _members(run: Attempt, execution_id: ExecutionId) -> AsyncGenerator[MemberInfo]:
-    """Yield what something has called, or has as parts, in the order in which it was added."""
-    command = FlowListMembers(flow_id=execution_id, limit=limits.FLOW_PAGE_MAX)
-    with suppress(Refused):  # there is nothing
-        while True:
-            page = await run.stores.flow.list_members(command)
-            for member in page.members:
-                yield member
-            if page.next_cursor is None:
-                break
-            command = replace(command, cursor=page.next_cursor)
-
-
 async def _tasks_in(run: Attempt, member: MemberInfo) -> AsyncGenerator[MemberInfo]:
     """Yield a task, or those of a workflow, that have something to undo."""
     info = member.execution
     if info.lane == FLOW_LANE:
-        async for each in _members(run, info.execution_id):
+        for each in await read_members(run.stores, info.execution_id):
             async for task in _tasks_in(run, each):
                 yield task
     elif member.can_be_undone and info.public_state in TERMINAL_STATES:
@@ -155,12 +139,5 @@ async def _tasks_in(run: Attempt, member: MemberInfo) -> AsyncGenerator[MemberIn
 
 async def _undo_one(run: Attempt, name: str, execution_id: ExecutionId) -> None:
     ended = await run.stores.execution.describe(ExecutionDescribe(execution_id=execution_id))
-    member = FlowMember(
-        name=UNDOER,
-        kind=ended.kind,
-        lane=ended.lane,
-        priority=ended.priority,
-        tags={UNDOES_TAG: execution_id},
-        policy=without_limits(ended.policy),
-    )
-    await calls.call(steps_of(run), run, name, lambda: (member,), Raw(ended.kind))
+    member = undoer_of(ended)
+    await calls.call(steps_of(run), name, lambda: (member,), RawTask(ended.kind))

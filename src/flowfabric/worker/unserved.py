@@ -6,15 +6,13 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from msgspec.structs import replace
-
+from flowfabric.backends.registered import all_workers
 from flowfabric.contract.backend import Stores
 from flowfabric.contract.errors import FlowFabricError
 from flowfabric.contract.execution import ExecutionCount
 from flowfabric.contract.ids import Namespace
 from flowfabric.contract.relations import FLOW_LANE
 from flowfabric.contract.states import TERMINAL_STATES, PublicState
-from flowfabric.contract.worker import WorkerList
 from flowfabric.deadlines import within
 from flowfabric.telemetry import log
 
@@ -30,18 +28,12 @@ async def find_unserved(stores: Stores, namespace: Namespace) -> Mapping[str, in
     for each in (await stores.execution.count(ExecutionCount(namespace=namespace))).counts:
         if each.public_state not in (*TERMINAL_STATES, PublicState.ACTIVE) and each.lane != FLOW_LANE:
             found[each.kind] += each.count
-    command = WorkerList(namespace=namespace)
-    while found:
-        page = await stores.worker.list(command)
-        for worker in page.workers:
-            if worker.alive and not worker.draining:
-                if not worker.kinds:  # it takes whatever comes
-                    return {}
-                for kind in worker.kinds:
-                    found.pop(kind, None)
-        if page.next_cursor is None:
-            break
-        command = replace(command, cursor=page.next_cursor)
+    for worker in await all_workers(stores.worker.list, namespace) if found else ():
+        if worker.alive and not worker.draining:
+            if not worker.kinds:  # it takes every task
+                return {}
+            for kind in worker.kinds:
+                found.pop(kind, None)
     return dict(found.most_common(NAMED_MAX))
 
 

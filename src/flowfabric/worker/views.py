@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from flowfabric.contract.ids import ExecutionId, Lane
 from flowfabric.contract.states import AttemptType
-from flowfabric.worker.attempt import Attempt
+from flowfabric.worker.attempt import Attempt, log_fields
 from flowfabric.worker.resources import Resources
 from flowfabric.worker.steps import is_in_step, steps_of
 from flowfabric.worker.task_output import TaskLog
@@ -116,7 +116,7 @@ class View:
     @property
     def trace_id(self) -> str | None:
         """The trace that the run was created under, if there was one."""
-        return self._run.trace_id
+        return log_fields(self._run).get("trace_id")
 
     @property
     def traceparent(self) -> str | None:
@@ -146,7 +146,7 @@ class View:
     @property
     def log(self) -> Any:
         """A structured logger that names the run, the attempt and the trace; its lines are kept with it."""
-        return TaskLog(self._run, self._run.bound_log(), {})
+        return TaskLog(self._run)
 
     def raise_if_cancelled(self) -> None:
         """Raise `asyncio.CancelledError` if the task should stop."""

@@ -7,10 +7,10 @@ wake it when all have succeeded or one has not, because a start for each would c
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from types import CodeType
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -19,8 +19,10 @@ from flowfabric.contract.errors import FlowFabricError
 from flowfabric.contract.relations import called_by
 from flowfabric.contract.states import TerminalOutcome
 from flowfabric.contract.suspension import Suspend, SuspensionReason, TimeoutBehavior
-from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.errors import HandlerError, PauseRequested
+
+if TYPE_CHECKING:
+    from flowfabric.worker.steps import Steps
 
 TURNS_BEFORE_WAITING: Final = 20
 """Turns of the event loop that other tasks of the handler get to begin a step, before it waits."""
@@ -56,14 +58,9 @@ class _Waiter(msgspec.Struct):
 class OpenWaits:
     """The open waits of one start of a handler. Belongs to the worker's event loop."""
 
-    def __init__(
-        self, run: Attempt, is_idle: Callable[[], bool], go_on: Callable[[], Awaitable[None]]
-    ) -> None:
-        self._run: Attempt = run
-        self._is_idle: Callable[[], bool] = is_idle
-        """Whether no step is under way."""
-        self._go_on: Callable[[], Awaitable[None]] = go_on
-        """Stores the decisions that the handler has made."""
+    def __init__(self, steps: Steps) -> None:
+        self._steps: Final = steps
+        self._run: Final = steps.run
         self._open: dict[str, _Waiter] = {}
         self._considering: asyncio.Task[None] | None = None
 
@@ -84,7 +81,7 @@ class OpenWaits:
 
     def consider(self) -> None:
         """See whether nothing but waits is left of the handler."""
-        if self._open and self._is_idle() and self._considering is None:
+        if self._open and not self._steps.running and self._considering is None:
             self._considering = asyncio.get_running_loop().create_task(self._consider())
 
     def close(self) -> None:
@@ -114,10 +111,10 @@ class OpenWaits:
     async def _consider(self) -> None:
         # The handler's next call raises the same error.
         with suppress(FlowFabricError, HandlerError, asyncio.CancelledError):
-            await self._go_on()
+            await self._steps.failures.keep()
         for _ in range(TURNS_BEFORE_WAITING):
             await asyncio.sleep(0)
-            if not self._is_idle() or self._run.ended:
+            if self._steps.running or self._run.ended:
                 self._considering = None
                 return
         waits = tuple(self._open.values())

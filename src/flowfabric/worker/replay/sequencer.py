@@ -12,13 +12,15 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from itertools import count, takewhile
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 from weakref import WeakSet
 
 from flowfabric.contract.step import StepDone, StepInfo
-from flowfabric.worker.attempt import Attempt
-from flowfabric.worker.journal import Journal, Kept
+from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.replay.timers import Site, Timer, TimerId, entry_of, timers_in
+
+if TYPE_CHECKING:
+    from flowfabric.worker.steps import Steps
 
 ROUNDS: Final = 40
 """Rounds of the event loop in which an event reaches every task of the handler that awaits it."""
@@ -58,7 +60,7 @@ class _Waiter(NamedTuple):
     is_call: bool
 
 
-class _Expected(NamedTuple):
+class _Expectation(NamedTuple):
     turn: Turn
     patience_s: float
 
@@ -66,13 +68,12 @@ class _Expected(NamedTuple):
 class Sequencer:
     """The events of one start of a handler. Belongs to the worker's event loop."""
 
-    def __init__(self, run: Attempt, journal: Journal, under_way: Callable[[], int]) -> None:
-        self._run: Attempt = run
-        self._journal: Journal = journal
-        self._under_way: Callable[[], int] = under_way
-        """Counts the steps and waits that are running."""
+    def __init__(self, steps: Steps) -> None:
+        self._steps: Final = steps
+        self._run: Final = steps.run
+        self._journal: Final = steps.journal
         self._is_loaded: bool = False
-        self._expected: OrderedDict[str | TimerId, _Expected] = OrderedDict()
+        self._expected: OrderedDict[str | TimerId, _Expectation] = OrderedDict()
         """Stored events that the handler has not requested, in order."""
         self._has_arrivals: bool = False
         self._waiters: list[_Waiter] = []
@@ -104,25 +105,25 @@ class Sequencer:
 
     # Stored events ------------------------------------------------------------------------------------------------
 
-    async def load(self) -> Kept:
+    async def load(self) -> StoredJournal:
         """Read the journal, and expect the handler to request its events."""
         kept = await self._journal.read()
         if self._is_loaded:
             return kept
         self._is_loaded = True
         ends = sorted(step.finished_at_ms for step in kept.steps.values())
-        expected: dict[str | TimerId, _Expected] = {}
+        expected: dict[str | TimerId, _Expectation] = {}
         for name, step in kept.steps.items():
             waitpoint = kept.waitpoints.get(name)
             began_ms = step.started_at_ms or (waitpoint.created_at_ms if waitpoint is not None else 0)
             before = bisect_right(ends, began_ms)
             pause_s = (began_ms - ends[before - 1]) / 1_000 if before else 0.0
-            expected[name] = _Expected(stored_turn(step), PATIENCE_MIN_S + PATIENCE_FACTOR * pause_s)
+            expected[name] = _Expectation(stored_turn(step), PATIENCE_MIN_S + PATIENCE_FACTOR * pause_s)
         for entry in kept.timers:
             for position, timer_id in enumerate(timers_in(entry)):
                 turn = (0, stored_turn(entry)[1] - 1, position)  # just before the rest of the entry's turn
                 self._stored_timers[timer_id] = (turn, entry.name)
-                expected[timer_id] = _Expected(turn, PATIENCE_MIN_S)
+                expected[timer_id] = _Expectation(turn, PATIENCE_MIN_S)
         self._expected.update(sorted(expected.items(), key=lambda each: each[1].turn))
         self._has_arrivals = any(
             key not in expected and (each.signals or each.expires_at_ms is not None)
@@ -181,7 +182,7 @@ class Sequencer:
     def is_quiet(self) -> bool:
         """Whether no other event can race with the handler's current one."""
         is_single = self._is_sequential or self._run.own_task is None
-        is_alone = self._under_way() == 1 and not self.has_timers and not self.expired
+        is_alone = self._steps.running == 1 and not self.has_timers and not self.expired
         return is_single and is_alone and not self._has_work
 
     # Timers -------------------------------------------------------------------------------------------------------
@@ -220,7 +221,7 @@ class Sequencer:
         if self.is_ending:
             timer.fire()
         elif timer.id not in self._stored_timers:
-            is_alone = not self._under_way() and not any(
+            is_alone = not self._steps.running and not any(
                 each.is_set for each in self._timers if each is not timer
             )
             if timer.site.is_sleep and timer.task is self._run.own_task and is_alone:
@@ -369,7 +370,7 @@ class Sequencer:
             self.expired.clear()
         if self._countdown is not None:
             await self._countdown
-        if self._under_way() > len(batch):  # the next turn may follow at once
+        if self._steps.running > len(batch):  # the next turn may follow at once
             self._let_handler_run()
         for _, stored in batch:
             if not stored.done():
