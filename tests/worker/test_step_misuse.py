@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import json
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
@@ -153,3 +154,23 @@ async def test_a_wait_that_was_given_up_is_over(rig: Rig, caplog: pytest.LogCapt
         assert (await rig.result(run)).result.data == b'"1 2"'
     gc.collect()
     assert not caplog.records
+
+
+KEYWORDS = {"name": 1, "function": 2, "steps": 3, "wait": 4, "self": 5}
+
+
+@app.task
+async def passes_keywords(ctx: Context) -> list[Any]:
+    return [await ctx.step("a", dict, **KEYWORDS), await ctx.using(timeout=9).step("b", dict, **KEYWORDS)]
+
+
+@app.task
+def passes_keywords_plainly(ctx: SyncContext) -> list[Any]:
+    return [ctx.step("a", dict, **KEYWORDS), ctx.using(retries=1).step("b", dict, **KEYWORDS)]
+
+
+@pytest.mark.parametrize("task", [passes_keywords, passes_keywords_plainly], ids=lambda task: task.name)
+async def test_a_step_takes_keywords_of_any_name(rig: Rig, task: Any) -> None:
+    """They belong to its function, also where the engine has parameters of the same names."""
+    async with Worker(rig.stores, app):
+        assert json.loads((await rig.run(task)).result.data) == [KEYWORDS, KEYWORDS]

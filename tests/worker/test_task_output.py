@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from flowfabric import App, Context, SyncContext
@@ -48,3 +50,37 @@ async def test_lines(rig: Rig, monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
         ["info seven"],
     ]
     assert "two\nthree\nfrom a thread" in capsys.readouterr().out
+
+
+@app.task
+async def waits(ctx: Context) -> None:
+    ctx.log.info("top")
+    ctx.log.info("start", token=ctx.fencing_token)
+    for name in "ab":
+        await ctx.step(f"step {name}", ctx.log.info, "in a step")
+        ctx.log.info("next")
+        await ctx.sleep(name, "200ms")
+    ctx.log.info("top")
+
+
+@app.task
+def waits_in_thread(ctx: SyncContext) -> None:
+    ctx.log.info("top")
+    ctx.log.info("start", token=ctx.fencing_token)
+    for name in "ab":
+        ctx.step(f"step {name}", ctx.log.info, "in a step")
+        ctx.log.info("next")
+        ctx.sleep(name, "200ms")
+    ctx.log.info("top")
+
+
+@pytest.mark.parametrize("task", [waits, waits_in_thread], ids=lambda task: task.name)
+async def test_lines_are_not_repeated_after_a_wait(rig: Rig, task: Any) -> None:
+    """The log reads as if the task had run through once. A line that differs at each start stays."""
+    async with Worker(rig.stores, app):
+        run = await rig.submit(task)
+        await rig.result(run)
+    page = await rig.stores.attempt.read_log(AttemptReadLog(execution_id=run, attempt_index=0))
+    texts = [line.text for line in page.lines]
+    assert [text for text in texts if "token" not in text] == ["top", *2 * ["in a step", "next"], "top"]
+    assert [text for text in texts if "token" in text][:2] == ["start token=1", "start token=2"]
