@@ -8,7 +8,7 @@ from flowfabric import App, Context, distinct
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.suspension import WaitpointList
 from flowfabric.worker import Worker
-from flowfabric.worker.answers import shown
+from flowfabric.worker.answers import encode_about
 from tests.worker.rig import Rig, until
 
 app = App("answers")
@@ -87,7 +87,11 @@ def test_what_is_shown_is_the_same_everywhere() -> None:
         {"to": {8, 0}, "by": [{"b": 1, "a": 2}, 3, 1]},
     )
     assert list(one["to"]) != list(other["to"])
-    assert shown("pay", one) == shown("pay", other) == Payload(b'{"to":[0,8],"by":[{"b":1,"a":2},3,1]}')
+    assert (
+        encode_about("pay", one)
+        == encode_about("pay", other)
+        == Payload(b'{"to":[0,8],"by":[{"b":1,"a":2},3,1]}')
+    )
 
 
 @pytest.mark.parametrize(

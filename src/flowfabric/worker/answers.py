@@ -1,4 +1,4 @@
-"""What a wait asks, and what it is answered with."""
+"""The question of a wait, and the signals that answer it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from flowfabric.worker.values import encode_json_in_order
 
 
 class SignalTimeout(HandlerError, TimeoutError):
-    """Nobody answered in time. A task that lets it pass fails for good; a rerun asks again."""
+    """No answer came in time. A task that lets it pass fails for good; a rerun asks again."""
 
     failure_class = FailureClass.PERMANENT
     category = "signal_timeout"
@@ -47,7 +47,7 @@ class Signal(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def approved(self) -> bool:
-        """Whether somebody approved."""
+        """Whether it is an approval."""
         return self.name == "approved"
 
     @property
@@ -57,7 +57,7 @@ class Signal(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Signals(msgspec.Struct, frozen=True, kw_only=True):
-    """All that a wait was answered with; it also has what the deciding one has."""
+    """All signals that answered a wait, with the fields of the deciding one."""
 
     signals: tuple[Signal, ...]
 
@@ -83,7 +83,7 @@ class Signals(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def reason(self) -> str:
-        """The note of the person who decided."""
+        """The note that came with the decision."""
         return self.last.reason
 
     @property
@@ -93,11 +93,11 @@ class Signals(msgspec.Struct, frozen=True, kw_only=True):
 
 
 Tell = Callable[[str, str], object]
-"""Sends somebody a link: `tell(person, link)`, async or plain."""
+"""Sends a person a link: `tell(person, link)`, async or plain."""
 
 
 class Signers(msgspec.Struct, frozen=True):
-    """How many people have to approve; one who rejects decides."""
+    """How many people have to approve; one rejection decides."""
 
     count: int
     people: tuple[str, ...] = ()
@@ -110,7 +110,7 @@ def distinct(
 ) -> Signers:
     """Ask so many different people; with `not_submitter`, none of them has caused the run.
 
-    That is the submitter of the run, or of what has called it or has it as a part, and whoever started it again.
+    That is the submitter of the run, or of its caller or workflow, and the person that reran it.
 
     `tell(person, link)` is called once for each of `people`, as a step of its own. The link opens a page that shows
     what is to be approved and takes this person's decision, once, without an account.
@@ -130,18 +130,18 @@ def _each_once(people: Sequence[str]) -> tuple[str, ...]:
     return tuple(found.values())
 
 
-class _Kept(Signal, frozen=True, kw_only=True, omit_defaults=True):
+class _StoredSignal(Signal, frozen=True, kw_only=True, omit_defaults=True):
     """A signal as a journal has it, which is JSON."""
 
     is_bytes: bool = False
     """The value was no JSON, and is kept as base64."""
 
 
-_KEPT: Final = msgspec.json.Decoder(tuple[_Kept, ...])
+_STORED: Final = msgspec.json.Decoder(tuple[_StoredSignal, ...])
 
 
 def condition_of(name: str, signers: Signers | None) -> Condition:
-    """Return what ends a wait: one signal, or a decision of several people."""
+    """Return the condition of a wait: one signal, or a decision of several people."""
     if signers is None:
         return Single(waitpoint=name)
     if not isinstance(signers, Signers):  # pyright: ignore[reportUnnecessaryIsInstance] -- as above
@@ -150,8 +150,8 @@ def condition_of(name: str, signers: Signers | None) -> Condition:
     return AnyOf(members=(approved, Single(waitpoint=name, name="rejected")))
 
 
-def shown(name: str, about: object) -> Payload | None:
-    """Return what a wait asks about, as people see it; the same about the same thing at every start of the task."""
+def encode_about(name: str, about: object) -> Payload | None:
+    """Encode the subject of a wait for people. Equal subjects give equal bytes at every start of the task."""
     if about is None:
         return None
     if isinstance(about, bytes | bytearray):
@@ -172,10 +172,10 @@ def signal_of(info: SignalInfo) -> Signal:
     return Signal(name=info.name, value=value, source=info.source, at_ms=info.accepted_at_ms, via=info.via)
 
 
-def kept(signals: Iterable[Signal]) -> list[Signal]:
+def storable(signals: Iterable[Signal]) -> list[Signal]:
     """Return signals in a form that is the same again when it was JSON."""
     return [
-        _Kept(
+        _StoredSignal(
             name=each.name,
             value=each.value,
             source=each.source,
@@ -191,12 +191,12 @@ def kept(signals: Iterable[Signal]) -> list[Signal]:
 
 def signals_in(step: StepInfo) -> Signals:
     """Return the signals that a wait was answered with."""
-    return Signals(signals=tuple(map(_restored, _KEPT.decode(step.payload.data))))
+    return Signals(signals=tuple(map(_decode_signal, _STORED.decode(step.payload.data))))
 
 
-def _restored(kept: _Kept) -> Signal:
-    value = base64.b64decode(kept.value) if kept.is_bytes else kept.value
-    return Signal(name=kept.name, value=value, source=kept.source, at_ms=kept.at_ms, via=kept.via)
+def _decode_signal(stored: _StoredSignal) -> Signal:
+    value = base64.b64decode(stored.value) if stored.is_bytes else stored.value
+    return Signal(name=stored.name, value=value, source=stored.source, at_ms=stored.at_ms, via=stored.via)
 
 
 def deciding_at_ms(signals: Sequence[SignalInfo], condition: Condition) -> int:
@@ -206,7 +206,7 @@ def deciding_at_ms(signals: Sequence[SignalInfo], condition: Condition) -> int:
     return signals[first].accepted_at_ms
 
 
-def deciding(signals: Sequence[SignalInfo], condition: Condition) -> list[Signal]:
+def deciding_signals(signals: Sequence[SignalInfo], condition: Condition) -> list[Signal]:
     """Return the signals that make a condition true, up to the one that decided."""
     found: list[Signal] = []
     seen: list[Seen] = []

@@ -2,7 +2,7 @@
 
 A claim whose reply is lost is repeated with its id, which gives the same leases. A claim that is cancelled while it
 waits may have been granted already: its id is asked for once more, with a kind that no task can have, so that the
-answer is exactly the leases it was given and nothing new. Those are for handing back: an embedded store may have
+answer is exactly the leases it was given and nothing new. They are handed back: an embedded store may have
 taken them back by itself already.
 """
 
@@ -59,7 +59,7 @@ class ClaimIds:
 async def claim_until_answered(stores: Stores, command: LeaseClaim) -> ClaimResult:
     """Claim, waiting out an unavailable store; an empty answer is an answer. The command has its claim id.
 
-    When cancelled it finds out what it was granted and then returns that, instead of raising.
+    When cancelled it finds out its granted leases and returns them, instead of raising.
     """
     asked_at = loop_time()
     failures = 0

@@ -1,4 +1,4 @@
-"""What a worker tells people about its tasks: the first words of their docstrings, and the JSON schema of the input."""
+"""Descriptions of a worker's tasks: the first paragraph of the docstring, and the JSON schema of the input."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def _schema_of(annotation: Any) -> dict[str, Any]:
 
 
 def _text(kind: type) -> dict[str, Any]:
-    """Describe what arrives as text, such as a path."""
+    """Describe a type that arrives as text, such as a path."""
     if models.as_model(kind) is not None:
         raise TypeError("only pydantic knows it")
     return {"type": "string"}

@@ -1,7 +1,7 @@
-"""What handlers raise to say how an attempt ended, and how any other exception becomes a failure.
+"""The errors by which handlers end an attempt, and the failure that any other exception becomes.
 
 Users raise `PermanentError` and `RetryableError`, also inside a group, as task groups do; everything else that leaves a
-handler is a transient failure with category `handler_error`, except what is no `Exception` at all, which counts as a
+handler is a transient failure with category `handler_error`, except a bare `BaseException`, which counts as a
 crash. `Paused` ends a run of a handler that waits.
 """
 
@@ -36,7 +36,7 @@ class HandlerError(Exception):
     failure_class: FailureClass = FailureClass.TRANSIENT
     category: str = HANDLER_ERROR
     tells_causes: ClassVar[bool] = False
-    """Its message has those of its causes."""
+    """Its message includes its causes."""
 
     def __init__(self, message: str = "", *, category: str | None = None) -> None:
         """Say what went wrong; `category` labels the failure, and a task may list it in `retry_on`."""
@@ -67,7 +67,7 @@ class InputError(ValueError):
 
 
 class ResultError(Misuse, ValueError):
-    """What a task returned cannot be stored as its result, or a stored result is of another type than it returns."""
+    """A task's return value cannot be stored, or a stored result is of another type than the task returns."""
 
 
 class Paused(BaseException):
@@ -85,7 +85,7 @@ class Paused(BaseException):
 
 
 PauseRequested = Paused
-"""What the worker's own modules call it."""
+"""Its name inside the worker."""
 
 
 def describe_error(error: BaseException) -> str:
@@ -95,10 +95,10 @@ def describe_error(error: BaseException) -> str:
     seen: set[int] = set()
     while current is not None and id(current) not in seen and len(parts) < _CHAIN_MAX:
         seen.add(id(current))
-        # Whoever wraps an error often quotes it, which is enough.
+        # A wrapping error often quotes its cause, which is enough.
         text = _text_of(current)
         if not (parts and text and parts[-1].endswith(text)):
-            parts.append(_one(current))
+            parts.append(_describe_one(current))
         if isinstance(current, HandlerError) and current.tells_causes:
             break
         if current.__cause__ is not None:
@@ -112,14 +112,14 @@ def _text_of(error: BaseException) -> str:
     return error.message if isinstance(error, FlowFabricError) else str(error)
 
 
-def _one(error: BaseException) -> str:
+def _describe_one(error: BaseException) -> str:
     text = _text_of(error)
     if isinstance(error, HandlerError):
         return text or type(error).__name__
     if isinstance(error, asyncio.CancelledError):
         text = text or "the program itself cancelled what the task was doing"
     if parts := parts_of(error):
-        text = f"{text}: {'; '.join(map(_one, parts))}"
+        text = f"{text}: {'; '.join(map(_describe_one, parts))}"
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
 
 
@@ -135,7 +135,7 @@ def place_of(error: BaseException | None, *, but_not_in: str = "") -> str:
 
 
 def parts_of(error: BaseException) -> tuple[BaseException, ...]:
-    """Return what a group of exceptions holds; nothing for any other exception."""
+    """Return the members of an exception group; nothing for any other exception."""
     if not isinstance(error, BaseExceptionGroup):
         return ()
     return cast("BaseExceptionGroup[BaseException]", error).exceptions
@@ -159,15 +159,15 @@ def failure_of(lease: Lease, error: BaseException) -> ExecutionFail:
     """Turn an exception that left a task into the report of a failed attempt."""
     try:
         return _failure_of(lease, error)
-    except Exception:  # what an exception says of itself may be broken, and its end is reported all the same
+    except Exception:  # an exception's own methods may be broken, and the failure is reported all the same
         message = f"{type(error).__name__}, which cannot say more: its message or category raises an error"
         return failure(lease, FailureClass.TRANSIENT, HANDLER_ERROR, message)
 
 
 def _failure_of(lease: Lease, error: BaseException) -> ExecutionFail:
-    said = _said(error)
-    if said is not None:
-        failure_class, category = FailureClass(said.failure_class), clip_category(said.category)
+    deliberate = _find_deliberate(error)
+    if deliberate is not None:
+        failure_class, category = FailureClass(deliberate.failure_class), clip_category(deliberate.category)
     elif isinstance(error, Misuse | InvalidInput | PayloadTooLarge):  # another attempt is as wrong
         failure_class, category = FailureClass.PERMANENT, error.code
     elif isinstance(error, Exception | asyncio.CancelledError):
@@ -178,14 +178,14 @@ def _failure_of(lease: Lease, error: BaseException) -> ExecutionFail:
     return failure(lease, failure_class, category, describe_error(error) + place)
 
 
-def _said(error: BaseException) -> HandlerError | None:
-    """Return what a task reports on purpose; of a group, what says first that trying again cannot help."""
+def _find_deliberate(error: BaseException) -> HandlerError | None:
+    """Return the error that a task raised on purpose; of a group, the first permanent one."""
     if isinstance(error, HandlerError):
         return error
     if isinstance(behind := failure_behind(error), HandlerError):
         return behind
-    found = [said for part in parts_of(error) if (said := _said(part)) is not None]
-    found.sort(key=lambda said: said.failure_class != FailureClass.PERMANENT)
+    found = [deliberate for part in parts_of(error) if (deliberate := _find_deliberate(part)) is not None]
+    found.sort(key=lambda deliberate: deliberate.failure_class != FailureClass.PERMANENT)
     return found[0] if found else None
 
 

@@ -1,7 +1,7 @@
 """Keeping leases alive, in a thread with an event loop of its own, so that a blocked worker loop loses nothing.
 
 Every held lease is renewed within each third of its life. A refusal that says the lease is gone reaches its holder at
-once; while nothing answers it is kept, however long that takes, and the next answer tells who has it. The thread
+once; while nothing answers it is kept, however long that takes, and the next answer settles it. The thread
 watches whether the worker's loop makes progress: it warns, naming the task, and stops renewing a lease when the loop
 has been stuck for longer than the attempt may take (else ten lives of the lease). It sends the worker's heartbeat as
 well, which registers the worker again when the registry has forgotten it; at once when a lease has run out, because

@@ -1,6 +1,6 @@
 """The history of a run: all that decides how its handler goes on, read from a store or from a file.
 
-Whoever has it can play it to other code, where there is no store.
+It can be played to other code without a store.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ CALLED_MAX: Final = limits.FLOW_PAGE_MAX
 """So many of the tasks that a run has called are read: of further ones nothing is compared."""
 
 
-class Called(msgspec.Struct, frozen=True, kw_only=True):
+class Call(msgspec.Struct, frozen=True, kw_only=True):
     """A task or workflow that the run has called."""
 
     execution_id: ExecutionId
@@ -47,7 +47,7 @@ class Called(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class History(msgspec.Struct, frozen=True, kw_only=True):
-    """What is known of one run at an instant."""
+    """The state of one run at an instant."""
 
     format: Literal[1] = 1
     execution_id: ExecutionId
@@ -65,7 +65,7 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
     read_at_ms: int
     input: Payload
     journal: Journal
-    called: tuple[Called, ...] = ()
+    called: tuple[Call, ...] = ()
     failure: str = ""
     """The message of its last failed attempt."""
     undoes: History | None = None
@@ -141,7 +141,7 @@ async def _read_failure(stores: Stores, snapshot: ExecutionSnapshot) -> str:
     return next((each.failure.message for each in reversed(attempts) if each.failure is not None), "")
 
 
-async def _read_called(stores: Stores, execution_id: ExecutionId, journal: Journal) -> tuple[Called, ...]:
+async def _read_called(stores: Stores, execution_id: ExecutionId, journal: Journal) -> tuple[Call, ...]:
     try:
         page = await stores.flow.list_members(FlowListMembers(flow_id=execution_id, limit=CALLED_MAX))
     except Refused:  # it has called nobody
@@ -151,7 +151,7 @@ async def _read_called(stores: Stores, execution_id: ExecutionId, journal: Journ
     return tuple(await asyncio.gather(*(_read_one(stores, each, kept) for each in members)))
 
 
-async def _read_one(stores: Stores, member: MemberInfo, kept: set[str]) -> Called:
+async def _read_one(stores: Stores, member: MemberInfo, kept: set[str]) -> Call:
     execution = member.execution
     found: Payload | None = None
     end: ResultUnion | None = None
@@ -160,4 +160,4 @@ async def _read_one(stores: Stores, member: MemberInfo, kept: set[str]) -> Calle
         found = (await read_context(stores, command)).input
     if member.name not in kept and execution.public_state in TERMINAL_STATES:
         end = await read_result(stores, ExecutionReadResult(execution_id=execution.execution_id))
-    return Called(execution_id=execution.execution_id, name=member.name, input=found, end=end)
+    return Call(execution_id=execution.execution_id, name=member.name, input=found, end=end)

@@ -1,7 +1,7 @@
 """How a step is undone, as a run keeps it: a function by its name, and its arguments as JSON.
 
-So it is undone whatever has become of the task's code. What has no name, or arguments that are large or no JSON, is
-found only by starting the task once more.
+So it is undone whatever has become of the task's code. A function without a name, or with large or non-JSON arguments,
+is found only by starting the task once more.
 """
 
 from __future__ import annotations
@@ -42,40 +42,42 @@ class Undo(msgspec.Struct, frozen=True):
     kwargs: Mapping[str, Any] = _NOTHING
 
 
-class KeptUndo(msgspec.Struct, frozen=True, array_like=True):
+class UndoEntry(msgspec.Struct, frozen=True, array_like=True):
     """The same as it is kept."""
 
     name: str
     function: str
-    """As `module:name`, or what people call it."""
+    """As `module:name`, or its name for people."""
     arguments: msgspec.Raw = _UNKNOWN
     """By their names; null when only the task's code can say them."""
 
 
-_KEPT: Final = msgspec.json.Decoder(KeptUndo)
+_KEPT: Final = msgspec.json.Decoder(UndoEntry)
 
 
 def keep(undo: Undo) -> Payload:
-    """Return what a run keeps."""
+    """Encode a registration for the journal."""
     module, name = getattr(undo.function, "__module__", None), getattr(undo.function, "__qualname__", "")
-    arguments = _encoded(undo) if _attribute(_home_of(undo.function), name) is undo.function else _UNKNOWN
+    arguments = (
+        _encode_arguments(undo) if _attribute(_home_of(undo.function), name) is undo.function else _UNKNOWN
+    )
     where = f"{module}:{name}" if arguments is not _UNKNOWN else name_of(undo.function)
-    return Payload(msgspec.json.encode(KeptUndo(undo.name, where, arguments)), JSON_CONTENT_TYPE)
+    return Payload(msgspec.json.encode(UndoEntry(undo.name, where, arguments)), JSON_CONTENT_TYPE)
 
 
-def read(payload: Payload) -> KeptUndo:
-    """Return what was kept."""
+def read(payload: Payload) -> UndoEntry:
+    """Decode a stored registration."""
     return _KEPT.decode(payload.data)
 
 
-def find(kept: KeptUndo, task: Callable[..., object]) -> Undo | None:
+def find(kept: UndoEntry, task: Callable[..., object]) -> Undo | None:
     """Return how a step is undone, if that can be told without the task's code."""
     module, _, name = kept.function.partition(":")
     function = _function(module, name, _home_of(task))
     if function is None or bytes(kept.arguments) == bytes(_UNKNOWN):
         return None
     try:
-        bound = _decoded(function, kept.arguments)
+        bound = _decode_arguments(function, kept.arguments)
     except (TypeError, ValueError, LookupError, Misuse, NameError):  # it takes others by now
         return None
     return Undo(kept.name, function, bound.args, bound.kwargs)
@@ -84,7 +86,7 @@ def find(kept: KeptUndo, task: Callable[..., object]) -> Undo | None:
 def _function(module: str, name: str, home: Mapping[str, Any]) -> Callable[..., object] | None:
     """Find a function of the task's own package, or one that its module has imported by name.
 
-    What is kept comes from other workers: it must not make this one call just anything.
+    The entry comes from other workers: it must not make this one call just anything.
     """
     own = str(home.get("__name__", ""))
     package = module.partition(".")[0]
@@ -119,13 +121,13 @@ def _attribute(scope: Mapping[str, Any], name: str) -> Callable[..., object] | N
 # Arguments ------------------------------------------------------------------------------------------------------------
 
 
-def _encoded(undo: Undo) -> msgspec.Raw:
+def _encode_arguments(undo: Undo) -> msgspec.Raw:
     """Return arguments as JSON, if they would come back as they are."""
     try:
-        given = inspect.signature(undo.function).bind(*undo.args, **undo.kwargs).arguments
-        data = msgspec.Raw(encode_json(given, whole=True))
-        found, hints = _decoded(undo.function, data).arguments, _hints(undo.function)
-        for name, value in given.items():
+        bound = inspect.signature(undo.function).bind(*undo.args, **undo.kwargs).arguments
+        data = msgspec.Raw(encode_json(bound, whole=True))
+        found, hints = _decode_arguments(undo.function, data).arguments, _hints(undo.function)
+        for name, value in bound.items():
             is_known = name in hints and find_loss(value, found[name], hints[name], name) is None
             if not is_known and value != found[name]:
                 return _UNKNOWN
@@ -134,7 +136,7 @@ def _encoded(undo: Undo) -> msgspec.Raw:
     return data if len(bytes(data)) <= ARGUMENTS_BYTES_MAX else _UNKNOWN
 
 
-def _decoded(function: Callable[..., object], data: msgspec.Raw) -> inspect.BoundArguments:
+def _decode_arguments(function: Callable[..., object], data: msgspec.Raw) -> inspect.BoundArguments:
     signature, hints = inspect.signature(function), _hints(function)
     found: dict[str, Any] = {}
     for name, value in _RAW_OBJECT.decode(data).items():

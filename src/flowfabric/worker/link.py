@@ -85,7 +85,7 @@ class Unloadable(msgspec.Struct, frozen=True, tag=True):
     message: str
 
 
-class Ended(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class End(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """How the run of the attempt ended; without a report it is not ours to report any more."""
 
     report_type: str = ""
@@ -93,7 +93,7 @@ class Ended(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 ToProcess = Begin | Cancel | Health | Answer
-ToWorker = Call | Unloadable | Ended
+ToWorker = Call | Unloadable | End
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
 TO_PROCESS: Final[msgspec.msgpack.Decoder[ToProcess]] = msgspec.msgpack.Decoder(ToProcess)
@@ -133,14 +133,14 @@ def reply_of(operation: str, answer: Answer) -> Any:
     return _decode(answer.reply, OPERATIONS[operation].replies, answer.reply_type)
 
 
-def ended_with(report: msgspec.Struct | None) -> Ended:
+def ended_with(report: msgspec.Struct | None) -> End:
     """Write how an attempt ended."""
     if report is None:
-        return Ended()
-    return Ended(report_type=type(report).__name__, report=_ENCODER.encode(report))
+        return End()
+    return End(report_type=type(report).__name__, report=_ENCODER.encode(report))
 
 
-def report_of(ended: Ended) -> Any:
+def report_of(ended: End) -> Any:
     """Read how an attempt ended."""
     return _decode(ended.report, get_args(Ending), ended.report_type) if ended.report_type else None
 

@@ -136,14 +136,14 @@ def import_place(reference: str, place: str) -> ModuleType:
             raise Misuse(
                 f"there is no module {name}: run this where the module is, or give a file such as app.py"
             ) from error
-        raise _broken(reference, error) from error
+        raise _explain_failure(reference, error) from error
     except Misuse as error:
         error.message += place_of(error, but_not_in=error.message)
         raise
     except FlowFabricError:
         raise
     except (Exception, SystemExit) as error:
-        raise _broken(reference, error) from error
+        raise _explain_failure(reference, error) from error
     if is_file(place) and Path(module.__file__ or "").resolve() != Path(place).resolve():
         raise Misuse(
             f"{place} cannot be loaded: Python has another module {name} already",
@@ -152,7 +152,7 @@ def import_place(reference: str, place: str) -> ModuleType:
     return module
 
 
-def _broken(reference: str, error: BaseException) -> AppBroken:
+def _explain_failure(reference: str, error: BaseException) -> AppBroken:
     if (place := _find_other_encoding(reference, error)) is not None:
         return AppBroken(
             f"{reference} cannot be loaded: {place} is not UTF-8, which Python reads: have your editor save it as UTF-8"

@@ -1,6 +1,6 @@
-"""The imperative surface: claim a task, hold it, end it. What the decorators and the `Worker` do by themselves.
+"""The imperative surface: claim a task, hold it, end it. The `Worker` does the same by itself.
 
-`WorkerClient` counts what it holds and has it renewed in the background; a `ClaimedTask` is one lease.
+`WorkerClient` counts its leases and has them renewed in the background; a `ClaimedTask` is one lease.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class WorkerClient:
     ) -> None:
         """Describe the worker; entering the context registers it.
 
-        `queues`: where it looks for runs, `default` unless given. `tasks`: the names of those it runs, any unless
+        `queues`: where it looks for runs, `default` unless given. `tasks`: the names of the tasks it runs, any unless
         given. `lanes` and `kinds` are their former names. `max_concurrent`: runs held at once. `stores_factory` opens
         the renewal thread's own stores: needed when `stores` belong to one event loop, as an HTTP client does.
 
@@ -120,7 +120,7 @@ class WorkerClient:
     async def claim_next(self, *, wait_ms: int = 0) -> ClaimedTask | None:
         """Claim the best eligible task, waiting up to `wait_ms` for one; None when there is none.
 
-        After a transport error the next call asks again with the same claim id and gets what was granted then.
+        After a transport error the next call asks again with the same claim id and gets the lease granted then.
         Several calls may wait at once; each counts as a task that is held.
 
         Raises: `WorkerAtCapacity` when as many tasks are held as may be; nothing was asked for then. `Corrupt` when

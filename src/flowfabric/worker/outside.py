@@ -35,37 +35,39 @@ class Outside:
 
     def __init__(self) -> None:
         self.refused: str = ""
-        """What it tried first."""
+        """The first action that was refused."""
         self._token: Token[Outside | None] | None = None
 
     def __enter__(self) -> Outside:
         if not Outside._is_watched:
             Outside._is_watched = True
-            sys.addaudithook(_hear)  # it stays for as long as the process
-        self._token = _KEPT.set(self)
+            sys.addaudithook(_audit)  # it stays for as long as the process
+        self._token = _BLOCK.set(self)
         return self
 
     def __exit__(self, *_: object) -> None:
         assert self._token is not None, "it was entered"
-        _KEPT.reset(self._token)
+        _BLOCK.reset(self._token)
 
 
-_KEPT: Final[ContextVar[Outside | None]] = ContextVar("flowfabric_kept_from_outside", default=None)
+_BLOCK: Final[ContextVar[Outside | None]] = ContextVar("flowfabric_kept_from_outside", default=None)
 
 
-def _hear(event: str, arguments: tuple[Any, ...]) -> None:
+def _audit(event: str, arguments: tuple[Any, ...]) -> None:
     if not _DOES:  # the interpreter ends, and has taken it away
         return
-    does = _DOES.get(event) or ("writes a file" if event == "open" and _is_written(arguments) else None)
+    does = _DOES.get(event) or (
+        "writes a file" if event == "open" and _opens_for_writing(arguments) else None
+    )
     if does is None:
         return
-    kept = _KEPT.get()
-    if kept is not None:
-        kept.refused = kept.refused or does
+    block = _BLOCK.get()
+    if block is not None:
+        block.refused = block.refused or does
         raise PermissionError(f"this code is only tried out, and {does}")
 
 
-def _is_written(arguments: tuple[Any, ...]) -> bool:
+def _opens_for_writing(arguments: tuple[Any, ...]) -> bool:
     path, mode, flags = arguments
     if path == os.devnull or isinstance(path, int) or ".pyc." in str(path):  # Python's own
         return False

@@ -1,4 +1,4 @@
-"""Whether a value arrives: what a worker will decode, compared with what was submitted.
+"""Compares a submitted value with the value that a worker will decode.
 
 JSON has fewer types than Python, and annotations say which of them to make of it. Where there is no annotation, plain
 JSON values arrive, and that is fine; where there is one, the value has to arrive equal and as the type it says.

@@ -1,4 +1,4 @@
-"""Tasks that run by the clock: what `@app.task(schedule=...)` says, and telling the store when a worker starts."""
+"""Tasks that run by the clock: the options of `@app.task(schedule=...)`, published when a worker starts."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def schedule_of(
 ) -> TaskSchedule | None:
     """Return when a task runs by itself, from the options of its decorator.
 
-    Raises: `Misuse` for a schedule that cannot work, and for a task with arguments that nobody would give.
+    Raises: `Misuse` for a schedule that cannot work, and for a task with required arguments.
     """
     given: dict[str, Any] = {"timezone": timezone, "overlap": overlap, "catch_up": catch_up}
     given = {name: value for name, value in given.items() if value is not None}

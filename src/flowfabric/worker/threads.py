@@ -15,21 +15,18 @@ import threading
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from flowfabric.virtual_time import note_work
 
 _Job = tuple[contextvars.Context, Callable[[], Any], asyncio.AbstractEventLoop, "asyncio.Future[Outcome]"]
 
 
-class Outcome:
-    """What a function in a thread came to: a value, or what it raised."""
+class Outcome(NamedTuple):
+    """The end of a function in a thread: a value, or an error."""
 
-    __slots__ = ("error", "value")
-
-    def __init__(self, value: Any, error: BaseException | None) -> None:
-        self.value: Any = value
-        self.error: BaseException | None = error
+    value: Any
+    error: BaseException | None
 
 
 class HandlerThreads:
@@ -85,7 +82,7 @@ class HandlerThreads:
                 self._idle += 1
             try:
                 loop.call_soon_threadsafe(_deliver, done, outcome)
-            except RuntimeError:  # the loop is closed: nobody waits any more
+            except RuntimeError:  # the loop is closed
                 return
             del job, context, function, loop, done, outcome
 
@@ -96,7 +93,7 @@ def _deliver(done: asyncio.Future[Outcome], outcome: Outcome) -> None:
 
 
 def end_process(error: BaseException | None) -> NoReturn:
-    """End a forked process whose function returned or raised: beyond it there is only what belongs to its parent."""
+    """End a forked process whose function returned or raised: the rest of its stack belongs to its parent."""
     code = 0
     if isinstance(error, SystemExit):
         code = error.code if isinstance(error.code, int) else int(error.code is not None)

@@ -31,7 +31,7 @@ Sort = Literal["work", "wait", "report"]
 
 CATEGORY: Final = "never_awaited"
 _LOOK_AT: Final = 64
-"""With so many calls, and again with twice as many, those that have ended are dropped."""
+"""With so many calls, and again with twice as many, the ended ones are dropped."""
 
 
 class Call(msgspec.Struct, frozen=True):
@@ -67,7 +67,7 @@ def call(name: str, sort: Sort = "work") -> Callable[[Function], Function]:
             _note(self._run, Call(coroutine, frame.f_code, frame.f_lasti, name, about, sort))
             return coroutine
 
-        return cast("Function", _marked_async(begin))
+        return cast("Function", _mark_async(begin))
 
     return decorate
 
@@ -80,7 +80,7 @@ def note_function(coroutine: Any, name: str) -> None:
         _note(run, Call(coroutine, frame.f_code, frame.f_lasti, name, None, "work"))
 
 
-def _marked_async(function: Callable[..., Any]) -> Callable[..., Any]:
+def _mark_async(function: Callable[..., Any]) -> Callable[..., Any]:
     """Have libraries take a function that returns a coroutine for an `async def`."""
     if sys.version_info >= (3, 12):
         return inspect.markcoroutinefunction(function)
@@ -95,7 +95,7 @@ def _note(run: Attempt, call: Call) -> None:
         last = calls[-1]
         if getrefcount(last.coroutine) == _ONE and _has_not_begun(last):
             try:
-                _tell_of(run, last)
+                _report(run, last)
             except PermanentError:
                 call.coroutine.close()
                 raise
@@ -123,7 +123,7 @@ def _has_not_begun(call: Call) -> bool:
     return frame is not None and inspect.getcoroutinestate(call.coroutine) == inspect.CORO_CREATED
 
 
-def _tell_of(run: Attempt, call: Call) -> None:
+def _report(run: Attempt, call: Call) -> None:
     """Fail the attempt, or warn, because of a call that was never awaited."""
     call.coroutine.close()
     message = f"{call.place} was never awaited, so it did nothing: write `await` before it"
@@ -136,7 +136,7 @@ def _tell_of(run: Attempt, call: Call) -> None:
 
 
 def look_back(run: Attempt) -> None:
-    """Look at what a task has begun that returns now.
+    """Check the calls of a task that returns now.
 
     Raises: `PermanentError` for a call that was never awaited.
     """
@@ -150,7 +150,7 @@ def look_back(run: Attempt) -> None:
     goes_on = _awaited_by([task for task in tasks if not task.cancelling()])
     for each in calls:
         if each.coroutine not in scheduled and _has_not_begun(each):
-            _tell_of(run, each)
+            _report(run, each)
         elif each.coroutine in goes_on and each.sort == "work":
             TaskLog(run).warning(
                 f"{each.place} had not ended when the task returned, and its result is lost: await it, or cancel it"
@@ -158,7 +158,7 @@ def look_back(run: Attempt) -> None:
 
 
 def let_go(run: Attempt) -> None:
-    """Close what a task has begun that starts from its top later, and begins it again: Python would warn of it."""
+    """Close the unstarted calls of a task that waits, and makes them again later: Python would warn of them."""
     calls = [each for each in run.calls if _has_not_begun(each)]
     scheduled = _awaited_by(asyncio.all_tasks()) if calls else ()
     for each in calls:
@@ -180,7 +180,7 @@ def explain(run: Attempt, message: str) -> str | None:
 
 
 def _awaited_by(tasks: Collection[asyncio.Task[Any]]) -> set[Any]:
-    """Return the coroutines that tasks run, with those that these await."""
+    """Return the coroutines that tasks run, and the ones that these await."""
     return {each for task in tasks for each in _chain(task.get_coro())}
 
 

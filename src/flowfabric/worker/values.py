@@ -61,7 +61,7 @@ def encode_json(value: object, *, whole: bool = False) -> bytes:
     """Encode a value as JSON.
 
     Raises: ValueError when it has no JSON form; with `whole`, also when a pydantic model leaves something out, as it
-    does with secrets. For those who only look on, that is right.
+    does with secrets. That is right for values that are only displayed.
     """
     try:
         return payloads.encode_json(value, _WHOLE_ENCODER if whole else _ENCODER)
