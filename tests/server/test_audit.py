@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from flowfabric.contract.operations import OPERATIONS
+from flowfabric.server.access import FREE, FailedLogins
 from flowfabric.server.audit import is_audited
-from flowfabric.server.logins import FREE, FailedLogins
 from tests.server.conftest import Start
 from tests.server.talking import Site
 

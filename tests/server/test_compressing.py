@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from flowfabric.server.compressing import _takes_gzip
+from flowfabric.server.answers import _takes_gzip
 from tests.server.talking import Site
 
 

@@ -9,8 +9,6 @@ import json
 import subprocess
 import sys
 
-import pytest
-
 from flowfabric.telemetry import trace
 
 PARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
@@ -79,12 +77,3 @@ def test_on() -> None:
     assert spans["refused"]["status"]["status_code"] == "ERROR"
     assert spans["broken"]["attributes"] == {"flowfabric.code": "ValueError"}
     assert spans["broken"]["events"] == []
-
-
-@pytest.mark.parametrize(
-    ("text", "trace_id"),
-    [(PARENT, "0af7651916cd43dd8448eb211c80319c"), (None, None), ("x", None), ("00-1-2-3", None)],
-)
-def test_trace_id(text: str | None, trace_id: str | None) -> None:
-    """The trace id of a traceparent is its second part; what is none has none."""
-    assert trace.trace_id_of(text) == trace_id

@@ -53,7 +53,7 @@ async def mcp(session: Session) -> None:
     allows: `flowfabric token new` makes one for it.
     """
     try:
-        from flowfabric.mcp.serving import serve
+        from flowfabric.mcp.tools import serve
     except ModuleNotFoundError as error:
         if (error.name or "").partition(".")[0] not in ("mcp", "mcp_types"):
             raise

@@ -1,4 +1,4 @@
-"""Submitting many: chunks that fit one request, in order, each item with its own outcome."""
+"""Submitting or signalling many: chunks that fit one request, in order, each item with its own outcome."""
 
 from __future__ import annotations
 
@@ -16,6 +16,13 @@ from flowfabric.contract.execution import (
     ExecutionsCreated,
     ItemRefused,
 )
+from flowfabric.contract.signal import (
+    SignalAccepted,
+    SignalDeliver,
+    SignalDeliverMany,
+    SignalDuplicate,
+    SignalsDelivered,
+)
 
 CHUNK_DEFAULT: Final = limits.CREATE_MANY_MAX
 CHUNK_BYTES: Final = limits.BODY_BATCH_MAX - 512 * 1024
@@ -26,6 +33,10 @@ ITEM_BYTES: Final = 1_024
 
 Item = TypeVar("Item")
 Outcome = ExecutionCreated | ExecutionDuplicate | FlowFabricError
+SIGNALS_CHUNK_BYTES: Final = limits.BODY_PAYLOAD_MAX - 16 * 1024
+
+SIGNAL_BYTES: Final = 128
+"""Room for the names of a signal's fields."""
 
 
 def request_bytes(item: ExecutionCreate) -> int:
@@ -131,3 +142,36 @@ def _after_failure(
 
 def _at(error: FlowFabricError, index: int) -> FlowFabricError:
     return type(error)(error.message, **{**error.details, "index": index})
+
+
+async def deliver_all(
+    deliver_many: Callable[[SignalDeliverMany], Awaitable[SignalsDelivered]], signals: Sequence[SignalDeliver]
+) -> list[bool | FlowFabricError]:
+    """Send every signal, chunk by chunk, and return one outcome per signal in the order given.
+
+    Raises: what a request failed with. Later signals were not sent then; with the same keys all can be sent again.
+    """
+    outcomes: list[bool | FlowFabricError] = []
+    while len(outcomes) < len(signals):
+        chunk = next_chunk(signals, len(outcomes), limits.CREATE_MANY_MAX, SIGNALS_CHUNK_BYTES, _signal_bytes)
+        try:
+            delivered = await deliver_many(SignalDeliverMany(signals=tuple(chunk)))
+        except PayloadTooLarge as error:
+            if len(chunk) > 1:
+                raise
+            outcomes.append(error)
+        else:
+            outcomes += map(_signal_outcome, delivered.results)
+    return outcomes
+
+
+def _signal_bytes(signal: SignalDeliver) -> int:
+    # A control character becomes six bytes in JSON.
+    texts = len(signal.waitpoint_token) + len(signal.name) + len(signal.idempotency_key or "")
+    return SIGNAL_BYTES + texts * 6 + len(signal.payload.data)
+
+
+def _signal_outcome(result: SignalAccepted | SignalDuplicate | ItemRefused) -> bool | FlowFabricError:
+    if isinstance(result, ItemRefused):
+        return from_code(result.code, result.message, result.details)
+    return isinstance(result, SignalAccepted) and result.resumed

@@ -9,11 +9,10 @@ import asyncio
 import heapq
 import re
 from collections.abc import AsyncGenerator, Callable, Container, Iterable, Sequence
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, suppress
 from typing import Final, Generic, Protocol, TypeVar
 
 import msgspec
-from msgspec.structs import replace
 
 from flowfabric.contract import ids, limits
 from flowfabric.contract.backend import Stores
@@ -21,6 +20,7 @@ from flowfabric.contract.errors import InvalidOffset, Refused
 from flowfabric.contract.execution import ExecutionReadState
 from flowfabric.contract.flow import FlowListMembers, MemberInfo
 from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.paging import pages
 from flowfabric.contract.relations import FLOW_LANE
 from flowfabric.contract.states import TERMINAL_STATES
 from flowfabric.contract.step import UNDOER
@@ -300,24 +300,16 @@ class Family(Generic[FrameT]):
         if self._is_alone:
             return
         command = FlowListMembers(flow_id=above.execution_id, limit=limits.FLOW_PAGE_MAX)
-        while True:
-            try:
-                page = await self._stores.flow.list_members(command)
-            except Refused:  # it has called nothing
-                return
-            for member in page.members:
-                info = member.execution
-                below = Relative(info.execution_id, _name(above.name, member), info.completed_at_ms)
-                if member.name == UNDOER:
-                    continue
-                if member.child_count:
-                    async for each in self._look_for(below):
-                        yield each
-                elif info.lane != FLOW_LANE:
-                    yield below
-            if page.next_cursor is None:
-                return
-            command = replace(command, cursor=page.next_cursor)
+        with suppress(Refused):  # it has called nothing
+            async for page in pages(self._stores.flow.list_members, command):
+                for member in page.members:
+                    info = member.execution
+                    below = Relative(info.execution_id, _name(above.name, member), info.completed_at_ms)
+                    if member.name != UNDOER and member.child_count:
+                        async for each in self._look_for(below):
+                            yield each
+                    elif member.name != UNDOER and info.lane != FLOW_LANE:
+                        yield below
 
 
 def _name(above: str, member: MemberInfo) -> str:

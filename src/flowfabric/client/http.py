@@ -19,10 +19,9 @@ import msgspec
 from flowfabric.backends.renewing import renew_all
 from flowfabric.client import older, resend
 from flowfabric.client.endpoint import parse_endpoint
-from flowfabric.client.events import error_of, page_of
 from flowfabric.client.following import follow_by_polling
 from flowfabric.client.joining import Joiner
-from flowfabric.client.sse import EventParser
+from flowfabric.client.sse import EventParser, error_of, page_of
 from flowfabric.client.transport import REPLY_BYTES_MAX, Answer, Request, Transport, Trouble
 from flowfabric.contract import ids, limits, wire
 from flowfabric.contract.attempt import AttemptStore
@@ -287,7 +286,7 @@ class HttpStores:
             if wait_ms:
                 still_ms = max(0, min(wait_ms, round((wait_until - loop.time()) * 1_000)))
                 if still_ms < wait_ms - 100:
-                    command = resend.with_wait(command, still_ms)
+                    command = msgspec.structs.replace(command, wait_ms=still_ms)
             patience_s = self._attempt_timeout_s + more_s + still_ms / 1_000 if repeatable else remaining_s
             answer = await self._joiner.exchange(
                 operation, command, min(patience_s, remaining_s), long=still_ms > 0

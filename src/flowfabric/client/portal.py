@@ -10,7 +10,7 @@ import asyncio
 import concurrent.futures
 import os
 import threading
-from collections.abc import AsyncGenerator, Coroutine, Generator
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Generator
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
@@ -82,7 +82,7 @@ class Portal:
             return "a blocking call from the client's own event loop would wait for itself: use the async client there"
         return "this client is closed" if self._stopped else None
 
-    def iterate(self, items: AsyncGenerator[Result]) -> Generator[Result]:
+    def iterate(self, items: AsyncIterator[Result]) -> Generator[Result]:
         """Yield what an asynchronous generator yields, blocking for each; closing this one closes that one."""
         step: asyncio.Task[Any] | None = None
 
@@ -96,7 +96,8 @@ class Portal:
                 if not step.cancelling():
                     step.cancel()
                 await asyncio.wait((step,))
-            await items.aclose()
+            if isinstance(items, AsyncGenerator):
+                await items.aclose()
 
         try:
             while True:

@@ -23,16 +23,12 @@ def shown(progress: bool | Report | None, title: str, total: int) -> Generator[R
     if callable(progress):
         yield progress
     elif not progress:
-        yield _nothing
+        yield lambda _done, _total: None
     elif sys.stderr.isatty():
         with _bar(title, total) as report:
             yield report
     else:
         yield _Lines(title)
-
-
-def _nothing(done: int, total: int) -> None:
-    del done, total
 
 
 @contextmanager

@@ -149,8 +149,3 @@ def is_repeatable(operation: Operation, command: msgspec.Struct) -> bool:
             return getattr(command, "fence", None) is not None
         case Repeatable.READ | Repeatable.SEQUENCE | Repeatable.NATURAL:
             return True
-
-
-def with_wait(command: msgspec.Struct, wait_ms: int) -> msgspec.Struct:
-    """Return the command with less time to wait, for a repetition."""
-    return msgspec.structs.replace(command, wait_ms=wait_ms)  # pyright: ignore[reportCallIssue] -- long waits have it

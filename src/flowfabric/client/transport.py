@@ -174,7 +174,7 @@ class Transport:
                 try:
                     sent = True
                     async with self._send(request, deadline) as response:
-                        return await self._read(request, response)
+                        return await self.answer_of(request, response)
                 finally:
                     if turn is not None:
                         turn.release()
@@ -194,10 +194,6 @@ class Transport:
                 yield response
         except TimeoutError as error:
             raise self._trouble(error, request, sent=True, seconds=timeout_s) from error
-
-    async def answer_of(self, request: Request, response: aiohttp.ClientResponse) -> Answer:
-        """Read the whole of a reply that was opened."""
-        return await self._read(request, response)
 
     def _open(self) -> aiohttp.ClientSession:
         loop = asyncio.get_running_loop()
@@ -259,7 +255,8 @@ class Transport:
                 url=self.endpoint.base,
             ) from error
 
-    async def _read(self, request: Request, response: aiohttp.ClientResponse) -> Answer:
+    async def answer_of(self, request: Request, response: aiohttp.ClientResponse) -> Answer:
+        """Read the whole of a reply."""
         body = await self._body(request, response)
         return Answer(
             status=response.status,

@@ -17,6 +17,7 @@ from flowfabric.contract.errors import Forbidden, OwnSubmission, Refused, Waitpo
 from flowfabric.contract.execution import ExecutionSetTags
 from flowfabric.contract.flow import FlowListMembers
 from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.paging import pages
 from flowfabric.contract.relations import called_by
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.suspension import WaitpointInfo, WaitpointList, WaitpointRead
@@ -79,16 +80,15 @@ class Questions:
         """Return the members of a run that wait: all, or those of these names."""
         found: list[tuple[ExecutionId, dict[str, str], bool]] = []
         command = FlowListMembers(flow_id=run_id, limit=limits.FLOW_PAGE_MAX)
-        while True:
-            page = await self._ff.stores.flow.list_members(command)
+        async for page in pages(self._ff.stores.flow.list_members, command):
             found += [
                 (each.execution.execution_id, each.execution.tags, each.is_flow)
                 for each in page.members
                 if each.execution.public_state in _WAITS and (names is None or each.name in names)
             ]
-            if page.next_cursor is None or len(found) >= RUNS_MAX:
-                return found
-            command = msgspec.structs.replace(command, cursor=page.next_cursor)
+            if len(found) >= RUNS_MAX:
+                break
+        return found
 
     async def ask(self, question: Question) -> dict[str, Any]:
         """Return a question as the protocol has it."""

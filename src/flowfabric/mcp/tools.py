@@ -1,4 +1,7 @@
-"""Operations as tools of an assistant: some of them, with some of their fields, so that they take little context."""
+"""The server behind `flowfabric mcp`: operations as tools of an assistant, over standard input and output.
+
+It has some operations, with some of their fields, so that they take little context.
+"""
 
 from __future__ import annotations
 
@@ -6,15 +9,28 @@ from collections.abc import Collection, Mapping
 from typing import Any, Final, cast
 
 import msgspec
-from mcp_types import Tool, ToolAnnotations
+from mcp.server.context import ServerRequestContext
+from mcp.server.lowlevel import Server
+from mcp.server.stdio import stdio_server
+from mcp_types import (
+    CallToolRequestParams,
+    CallToolResult,
+    ListToolsResult,
+    PaginatedRequestParams,
+    TextContent,
+    Tool,
+    ToolAnnotations,
+)
 
 from flowfabric.client.facade import Client
+from flowfabric.client.http import HttpStores
 from flowfabric.contract import wire
-from flowfabric.contract.errors import Misuse
+from flowfabric.contract.errors import FlowFabricError, Misuse
 from flowfabric.contract.manifest import Kind, Repeatable, Scope
 from flowfabric.contract.operations import OPERATIONS, Operation
 from flowfabric.contract.values import command_of, route_of
 from flowfabric.server import openapi
+from flowfabric.version import VERSION
 
 FIELDS: Final[Mapping[str, tuple[str, ...]]] = {
     "worker.list": (),
@@ -38,6 +54,11 @@ ANSWER_MAX: Final = 20_000
 """Characters of an answer: of what is longer, an assistant asks for less."""
 
 Json = dict[str, Any]
+INSTRUCTIONS: Final = (
+    "Durable runs of an application's tasks. worker_list says which tasks there are, worker_read_task what one takes, "
+    "execution_create starts a run, and execution_describe explains where it is. Runs that ask people are in "
+    "suspension_list: approve with signal_decide only what your user has told you to."
+)
 
 
 def tools(allows: Collection[Scope]) -> list[Tool]:
@@ -117,3 +138,29 @@ async def call(client: Client, name: str, arguments: Mapping[str, Any]) -> str:
             "next": "ask for less, or for one thing alone",
         }
     ).decode()
+
+
+async def serve(client: Client) -> None:
+    """Serve one assistant until it leaves."""
+
+    async def list_tools(_: ServerRequestContext[Any], __: PaginatedRequestParams | None) -> ListToolsResult:
+        stores = client.stores
+        allows = await stores.allows() if isinstance(stores, HttpStores) else frozenset(Scope)
+        return ListToolsResult(tools=tools(allows))
+
+    async def call_tool(_: ServerRequestContext[Any], params: CallToolRequestParams) -> CallToolResult:
+        try:
+            text, is_error = await call(client, params.name, params.arguments or {}), False
+        except FlowFabricError as error:
+            text, is_error = wire.encode_error(error).decode(), True
+        return CallToolResult(content=[TextContent(type="text", text=text)], is_error=is_error)
+
+    server = Server(
+        "flowfabric",
+        version=VERSION,
+        instructions=INSTRUCTIONS,
+        on_list_tools=list_tools,
+        on_call_tool=call_tool,
+    )
+    async with stdio_server() as (reading, writing):
+        await server.run(reading, writing, server.create_initialization_options())

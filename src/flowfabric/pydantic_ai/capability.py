@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterable, Mapping
+import asyncio
+from collections.abc import AsyncIterable, Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import fields
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any, ClassVar, Final
 
 import msgspec
+from pydantic import JsonValue
 from pydantic_ai.agent import EventStreamHandler
 from pydantic_ai.capabilities import WrapModelRequestHandler, WrapRunHandler
 from pydantic_ai.durable_exec import (
@@ -18,11 +20,11 @@ from pydantic_ai.durable_exec import (
     conversation_id_from_run_id,
     is_non_retryable,
 )
-from pydantic_ai.external_events import ExternalEventWaiter
-from pydantic_ai.messages import AgentStreamEvent, ModelResponse
+from pydantic_ai.external_events import ExternalEventError, ExternalEventWaiter
+from pydantic_ai.messages import AgentStreamEvent, ModelResponse, ToolCallPart
 from pydantic_ai.models import Model, ModelRequestContext
 from pydantic_ai.run import AgentRunResult
-from pydantic_ai.tools import AgentDepsT, DeferredToolRequests, DeferredToolResults, RunContext
+from pydantic_ai.tools import AgentDepsT, DeferredToolRequests, DeferredToolResults, RunContext, ToolDenied
 
 from flowfabric.client.durations import Duration
 from flowfabric.contract import limits
@@ -30,8 +32,7 @@ from flowfabric.contract.errors import Misuse
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE
 from flowfabric.pydantic_ai.requests import spend
 from flowfabric.pydantic_ai.units import Schemas, Units, events, handler_here
-from flowfabric.pydantic_ai.waits import OutsideAnswer, ask_people
-from flowfabric.worker.answers import Signers
+from flowfabric.worker.answers import SignalTimeout, Signers
 from flowfabric.worker.context import Context, SyncContext, current_context
 from flowfabric.worker.errors import Paused, PermanentError
 from flowfabric.worker.raised import failure_behind, mark
@@ -203,3 +204,53 @@ async def _write(run: RunContext[Any], happening: AsyncIterable[AgentStreamEvent
                 {"event_kind": event.event_kind, "tool_call_id": call, "omitted_bytes": len(frame)}
             )
         await ctx.stream(frame, type=FRAME_TYPE, content_type=JSON_CONTENT_TYPE)
+
+
+async def ask_people(
+    ctx: Context, requests: DeferredToolRequests, timeout: Duration | None, signers: Signers | None
+) -> DeferredToolResults:
+    """Have people decide about each call that needs it; they see the tool and its arguments."""
+
+    async def ask(name: str, call: ToolCallPart) -> tuple[bool | ToolDenied, str]:
+        about = {"tool": call.tool_name, "arguments": call.args_as_dict()}
+        try:
+            answer = await ctx.wait_for_signal(name, about=about, signers=signers, timeout=timeout)
+        except SignalTimeout:
+            return ToolDenied("Nobody has approved this in time."), ""
+        denied = ToolDenied(answer.reason) if answer.reason else ToolDenied()
+        return answer.approved or denied, ", ".join(answer.sources)
+
+    calls = requests.approvals
+    names = [ctx.unique_name(f"approve {call.tool_name}") for call in calls]
+    answers = dict(
+        zip((call.tool_call_id for call in calls), await asyncio.gather(*map(ask, names, calls)), strict=True)
+    )
+    return requests.build_results(
+        approvals={call_id: verdict for call_id, (verdict, _) in answers.items()},
+        answered_by={call_id: people for call_id, (_, people) in answers.items() if people},
+    )
+
+
+class OutsideAnswer(ExternalEventWaiter):
+    """Waits for the holder of a token: `ff.signal(token, value)` answers, as does a POST to `/v1/signals`."""
+
+    def __init__(self, ctx: Context) -> None:
+        self._ctx = ctx
+
+    async def wait(
+        self, name: str, *, ask: Callable[[str], Awaitable[JsonValue]], timeout: timedelta | None
+    ) -> JsonValue:
+        """Hand the token on, once, and wait for the answer unless there is one at once."""
+        key = self._ctx.unique_name(name)
+        callback = await self._ctx.callback(key, timeout=timeout)
+
+        async def hand_on() -> JsonValue:
+            return await ask(callback.token)
+
+        answer = await self._ctx.step(f"{key}: ask", hand_on)
+        if answer is not None:
+            return answer
+        try:
+            return (await callback.wait()).value
+        except SignalTimeout:
+            raise ExternalEventError(f"nobody has answered within {timeout}") from None

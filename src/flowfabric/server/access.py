@@ -6,8 +6,10 @@ what is stored about who did something says `alice`, whatever the request says.
 
 from __future__ import annotations
 
+import asyncio
 import hmac
-from collections.abc import Callable, Mapping, Sequence
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from time import monotonic, time
 from typing import Any, Final
@@ -18,6 +20,7 @@ from flowfabric.contract.errors import Forbidden, Misuse, Unauthorized
 from flowfabric.contract.execution import ExecutionCreateMany
 from flowfabric.contract.manifest import Operation, Scope
 from flowfabric.contract.schedule import ScheduleSet
+from flowfabric.contract.secret_files import stamp_of
 from flowfabric.contract.signal import SignalDecide, SignalSend
 from flowfabric.contract.worker import WorkerMarkDead
 from flowfabric.hosts import is_ours
@@ -32,6 +35,13 @@ NAMESPACE: Final = b"flowfabric-namespace"
 """A header that chooses among the namespaces of a token."""
 LOOK_AGAIN_S: Final = 1.0
 """How old what is known of the token file may be."""
+FREE: Final = 5
+"""Failures that cost nothing: people mistype, and programs start before their token has arrived."""
+FORGOTTEN_AFTER_S: Final = 300.0
+DELAY_MAX_S: Final = 5.0
+ADDRESSES_MAX: Final = 10_000
+WAITING_MAX: Final = 256
+"""Answers that are held back at once: each holds a connection."""
 
 
 class Access(msgspec.Struct, frozen=True, kw_only=True):
@@ -121,7 +131,7 @@ class Tokens:
         self._file: Final = file
         self._clock: Final = clock
         self._looked_at = clock()
-        self._seen = self._look()
+        self._seen = stamp_of(file) if file is not None else None
         self._known = _by_digest(entries)
 
     def __bool__(self) -> bool:
@@ -131,7 +141,7 @@ class Tokens:
         """Return the token that a text is for, if it is live."""
         if self._file is not None and self._clock() - self._looked_at >= LOOK_AGAIN_S:
             self._looked_at = self._clock()
-            if self._look() != self._seen:
+            if stamp_of(self._file) != self._seen:
                 self.reload()
         digest = digest_of(secret)
         # That a digest is found or not tells nothing of a secret: nobody can choose what it begins with.
@@ -144,7 +154,7 @@ class Tokens:
         """Read the file again. If it cannot be used, the former tokens stay, and the log says why."""
         if self._file is None:
             return
-        self._seen = self._look()
+        self._seen = stamp_of(self._file)
         try:
             self._known = _by_digest(read_token_file("FF_API_TOKEN_FILE", self._file))
         except Misuse as error:
@@ -153,16 +163,6 @@ class Tokens:
             )
         else:
             _LOG.info("tokens_read", tokens=len({id(token) for token in self._known.values()}))
-
-    def _look(self) -> tuple[int, int, int] | None:
-        """Return what changes with the file."""
-        if self._file is None:
-            return None
-        try:
-            found = self._file.stat()
-        except (OSError, ValueError):
-            return None
-        return found.st_ino, found.st_size, found.st_mtime_ns
 
 
 def _by_digest(entries: Sequence[str]) -> Mapping[bytes, Token]:
@@ -226,3 +226,36 @@ class Guard:
                 "this server has no token and takes no calls from pages of other origins: "
                 "name the origin in FF_CORS_ORIGINS, or set FF_API_TOKEN"
             )
+
+
+class FailedLogins:
+    """Answers an address later each time that its token is wrong.
+
+    Right tokens are never held up, also from the same address: behind a proxy all clients have one.
+    """
+
+    def __init__(
+        self,
+        clock: Callable[[], float] = monotonic,
+        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+    ) -> None:
+        self._clock: Final = clock
+        self._sleep: Final = sleep
+        self._found: OrderedDict[str, tuple[int, float]] = OrderedDict()
+        self._waiting = 0
+
+    async def hold_back(self, address: str) -> None:
+        """Note a failure, and return when it may be answered."""
+        count, since = self._found.pop(address, (0, 0.0))
+        if self._clock() - since > FORGOTTEN_AFTER_S:
+            count = 0
+        self._found[address] = count + 1, self._clock()
+        if len(self._found) > ADDRESSES_MAX:
+            self._found.popitem(last=False)
+        if count < FREE or self._waiting >= WAITING_MAX:
+            return
+        self._waiting += 1
+        try:
+            await self._sleep(min(DELAY_MAX_S, 0.1 * 2 ** min(count - FREE, 10)))
+        finally:
+            self._waiting -= 1

@@ -1,10 +1,13 @@
-"""Answers: status, headers and body, sent in one go."""
+"""Answers: status, headers and body, sent in one go, and compressed for clients that ask for it."""
 
 from __future__ import annotations
 
+import asyncio
+import gzip
 import hashlib
 import math
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
@@ -17,15 +20,25 @@ from flowfabric.contract.errors import (
     PayloadTooLarge,
     RequestTimeout,
     Unauthorized,
+    Unavailable,
 )
 from flowfabric.server import counting
 from flowfabric.server.exchange import WHOLE
-from flowfabric.server.requests import Scope, Send
+from flowfabric.server.requests import Receive, Scope, Send
 
 JSON: Final = (b"content-type", b"application/json")
 NO_STORE: Final = (b"cache-control", b"no-store")
 _REVALIDATE: Final = (b"cache-control", b"no-cache")
 _CLOSING: Final = (PayloadTooLarge, HeadersTooLarge, RequestTimeout)
+SIZE_MIN: Final = 1_400
+"""What fits into one packet arrives no sooner when it is smaller."""
+APART_BYTES: Final = 64 * 1024
+"""Larger answers are compressed in a thread."""
+QUICK: Final = 1
+"""JSON of lists gets a tenth of its size at the quickest level, in a fifth of the time of the usual one."""
+USUAL: Final = 6
+_TYPES: Final = (b"application/json", b"text/", b"application/javascript", b"image/svg+xml")
+_VARY: Final = (b"vary", b"accept-encoding")
 
 
 class Answer(msgspec.Struct, frozen=True):
@@ -34,6 +47,9 @@ class Answer(msgspec.Struct, frozen=True):
     status: int
     body: bytes = b""
     headers: tuple[tuple[bytes, bytes], ...] = (JSON,)
+
+
+LIVES = Answer(200, b'{"status":"alive"}', (JSON, NO_STORE))
 
 
 class Asset(msgspec.Struct, frozen=True):
@@ -96,3 +112,54 @@ async def send_answer(
         headers.append((b"content-length", str(len(answer.body)).encode("ascii")))
     await send({"type": "http.response.start", "status": answer.status, "headers": headers})
     await send({"type": "http.response.body", "body": b"" if head else answer.body})
+
+
+async def answer_while_away(scope: Scope, receive: Receive, send: Send) -> None:
+    """Serve a request before the store is open: the process lives, and everything else has to wait."""
+    if scope["type"] != "http":
+        return
+    answer = LIVES
+    if scope["raw_path"] != b"/livez":
+        answer = of_error(Unavailable("this server waits for its store", retry_after_ms=1_000))
+    await send_answer(scope, send, answer, (), head=scope["method"] == "HEAD")
+
+
+async def compress(answer: Answer, accepted: bytes) -> Answer:
+    """Return an answer as a client gets it that accepts these encodings.
+
+    Small answers and compressed types go as they are, and no answer holds up others for longer than a moment.
+    """
+    if len(answer.body) < SIZE_MIN or not _is_text(answer.headers):
+        return answer
+    if not _takes_gzip(accepted):
+        return Answer(answer.status, answer.body, (*answer.headers, _VARY))
+    is_lasting = any(name == b"etag" for name, _ in answer.headers)
+    pack = _pack_once if is_lasting else _pack
+    apart = len(answer.body) > APART_BYTES
+    body = await asyncio.to_thread(pack, answer.body) if apart else pack(answer.body)
+    return Answer(answer.status, body, (*answer.headers, (b"content-encoding", b"gzip"), _VARY))
+
+
+def _pack(body: bytes) -> bytes:
+    return gzip.compress(body, QUICK, mtime=0)
+
+
+@lru_cache(maxsize=64)
+def _pack_once(body: bytes) -> bytes:
+    """Compress what stays the same while the server runs."""
+    return gzip.compress(body, USUAL, mtime=0)
+
+
+def _is_text(headers: tuple[tuple[bytes, bytes], ...]) -> bool:
+    names = dict(headers)
+    return names.get(b"content-type", b"").startswith(_TYPES) and b"content-encoding" not in names
+
+
+@lru_cache(maxsize=64)
+def _takes_gzip(accepted: bytes) -> bool:
+    """Say whether an Accept-Encoding header allows gzip: by its name, or by a star."""
+    weights: dict[bytes, bytes] = {}
+    for part in accepted.lower().split(b","):
+        name, _, weight = part.partition(b";")
+        weights[name.strip()] = weight.partition(b"=")[2].strip() or b"1"
+    return weights.get(b"gzip", weights.get(b"*", b"0")).strip(b"0.") != b""

@@ -6,7 +6,7 @@ Workers that open the store themselves count the same in their own process, so n
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine
 from time import perf_counter
 from typing import Any, Final
 
@@ -35,67 +35,46 @@ def _lane(command: Any) -> str:
     return fence.lane if fence is not None and fence.lane is not None else UNKNOWN_LANE
 
 
-def _renewal(call: Call) -> Call:
-    async def counted(command: Any) -> Any:
+def _count_complete(command: Any, _reply: Any, _seconds: float) -> None:
+    metrics.attempt_ended(_lane(command), "ok")
+
+
+def _count_cancel(command: Any, reply: Any, _seconds: float) -> None:
+    if command.fence is not None and not reply.already:
+        metrics.attempt_ended(_lane(command), "cancelled")
+
+
+def _count_fail(command: Any, reply: Any, _seconds: float) -> None:
+    final = "timeout" if command.failure_class is FailureClass.TIMEOUT else "error"
+    metrics.attempt_ended(_lane(command), "retry" if isinstance(reply, RetryScheduled) else final)
+
+
+def _count_grant(_command: Any, reply: Any, seconds: float) -> None:
+    if isinstance(reply, LeaseTaken):
+        metrics.grant_used(reply.lease.lane, seconds)
+
+
+_COUNTERS: Final[dict[str, Callable[[Any, Any, float], None]]] = {
+    "lease.renew": lambda _command, _reply, _seconds: metrics.lease_renewed("ok"),
+    "lease.claim_granted": _count_grant,
+    "execution.complete": _count_complete,
+    "execution.fail": _count_fail,
+    "execution.cancel": _count_cancel,
+}
+
+
+def with_metrics(operation: str, call: Call) -> Call:
+    """Return the call of an operation, counted if it has metrics of its own."""
+
+    async def call_and_count(command: Any) -> Any:
+        started = perf_counter()
         try:
             reply = await call(command)
         except FlowFabricError:
-            metrics.lease_renewed("error")
+            if operation == "lease.renew":
+                metrics.lease_renewed("error")
             raise
-        metrics.lease_renewed("ok")
+        _COUNTERS[operation](command, reply, perf_counter() - started)
         return reply
 
-    return counted
-
-
-def _complete(call: Call) -> Call:
-    async def counted(command: Any) -> Any:
-        reply = await call(command)
-        metrics.attempt_ended(_lane(command), "ok")
-        return reply
-
-    return counted
-
-
-def _cancel(call: Call) -> Call:
-    async def counted(command: Any) -> Any:
-        reply = await call(command)
-        if command.fence is not None and not reply.already:
-            metrics.attempt_ended(_lane(command), "cancelled")
-        return reply
-
-    return counted
-
-
-def _fail(call: Call) -> Call:
-    async def counted(command: Any) -> Any:
-        reply = await call(command)
-        if isinstance(reply, RetryScheduled):
-            outcome = "retry"
-        else:
-            outcome = "timeout" if command.failure_class is FailureClass.TIMEOUT else "error"
-        metrics.attempt_ended(_lane(command), outcome)
-        return reply
-
-    return counted
-
-
-def _claim_granted(call: Call) -> Call:
-    async def counted(command: Any) -> Any:
-        started = perf_counter()
-        reply = await call(command)
-        if isinstance(reply, LeaseTaken):
-            metrics.grant_used(reply.lease.lane, perf_counter() - started)
-        return reply
-
-    return counted
-
-
-COUNTERS: Final[Mapping[str, Callable[[Call], Call]]] = {
-    "lease.renew": _renewal,
-    "lease.claim_granted": _claim_granted,
-    "execution.complete": _complete,
-    "execution.fail": _fail,
-    "execution.cancel": _cancel,
-}
-"""What wraps the calls of an operation to count them, by operation."""
+    return call_and_count if operation in _COUNTERS else call

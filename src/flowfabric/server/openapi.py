@@ -7,25 +7,30 @@ building twice gives the same document.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 import msgspec
 
 from flowfabric.contract import errors, limits, wire, wire_batch
-from flowfabric.contract.backend import Capabilities
+from flowfabric.contract.backend import Capabilities, Stores
+from flowfabric.contract.errors import TaskNotFound
+from flowfabric.contract.ids import DEFAULT_NAMESPACE, Namespace
 from flowfabric.contract.manifest import Kind, Operation, Repeatable, Route
 from flowfabric.contract.operations import OPERATIONS, STORES
+from flowfabric.contract.worker import TaskInfo, TaskRead, WorkerList
 from flowfabric.server.access import Access
 from flowfabric.server.field_docs import field_docs
 from flowfabric.server.openapi_schemas import Components, Schema
+from flowfabric.server.routing import RAW_SUFFIX
+from flowfabric.server.tokens import Bounds
 from flowfabric.version import VERSION
 
 JSON: Final = "application/json"
 EVENTS: Final = "text/event-stream"
 BINARY: Final = "application/octet-stream"
 SYSTEM: Final = "server"
-RAW_SUFFIX: Final = "/raw"
 
 _DESCRIPTION: Final = """\
 Durable execution over HTTP: submit tasks, run them under leases, follow and operate them.
@@ -54,6 +59,8 @@ _FROM_THE_START: Final[tuple[type[errors.FlowFabricError], ...]] = (
     errors.ResourceExhausted,
 )
 """What any request may be answered before it is known what it asks for."""
+TASKS_MAX: Final = 100
+"""More are left out: the document is for people."""
 
 
 def build(version: str = VERSION) -> dict[str, Any]:
@@ -345,7 +352,23 @@ class _Problems:
 # The server itself ------------------------------------------------------------------------------------------------
 
 
-_LIMITS: Final = ("create_many", "batch_calls", "payload_bytes", "frame_bytes", "wait_ms")
+LIMITS: Final = {
+    "create_many": limits.CREATE_MANY_MAX,
+    "batch_calls": limits.BATCH_CALLS_MAX,
+    "payload_bytes": limits.PAYLOAD_BYTES_MAX,
+    "frame_bytes": limits.FRAME_BYTES_MAX,
+    "wait_ms": limits.WAIT_MAX_MS,
+}
+
+
+_PROBES: Final = {
+    "livez": ("alive", "Say whether the process lives, whatever its store does."),
+    "healthz": ("ok", "Say whether the process lives and reaches its store."),
+    "readyz": (
+        "ready",
+        "Say whether requests should be sent here: not while shutting down, nor while the store refuses changes.",
+    ),
+}
 
 
 def _system_paths(components: Components, problems: _Problems) -> dict[str, dict[str, Any]]:
@@ -356,8 +379,8 @@ def _system_paths(components: Components, problems: _Problems) -> dict[str, dict
         {
             "type": "object",
             "description": "Bounds that clients need to know before they send.",
-            "properties": dict.fromkeys(_LIMITS, count),
-            "required": list(_LIMITS),
+            "properties": dict.fromkeys(LIMITS, count),
+            "required": list(LIMITS),
         },
     )
     capabilities = components.add(
@@ -367,56 +390,36 @@ def _system_paths(components: Components, problems: _Problems) -> dict[str, dict
             "allOf": [what, {"type": "object", "properties": {"limits": bounds}, "required": ["limits"]}],
         },
     )
-    closed: list[type[errors.FlowFabricError]] = [errors.Unauthorized]
-    broken: list[type[errors.FlowFabricError]] = [errors.FlowFabricError, errors.Unavailable]
-    return {
-        wire_batch.PATH: _batch_item(components, problems),
-        "/v1/capabilities": _system_item(
-            "capabilities",
-            "Read the properties of the store, and how much a request may carry.",
-            {JSON: {"schema": capabilities}},
-            problems.of([*closed, *broken]),
-        ),
-        "/v1/access": _system_item(
-            "access",
-            "Read the name and the rights of the request's token.",
-            {JSON: {"schema": components.schema(Access)}},
-            problems.of([*closed, errors.FlowFabricError]),
-        ),
-        "/livez": _system_item(
-            "livez",
-            "Say whether the process lives, whatever its store does.",
-            {JSON: {"schema": _status("alive")}},
-            problems.of(broken),
-            is_open=True,
-        ),
-        "/healthz": _system_item(
-            "healthz",
-            "Say whether the process lives and reaches its store.",
-            {JSON: {"schema": _status("ok")}},
-            problems.of(broken),
-            is_open=True,
-        ),
-        "/readyz": _system_item(
-            "readyz",
-            "Say whether requests should be sent here: not while shutting down, nor while the store refuses changes.",
-            {JSON: {"schema": _status("ready")}},
-            problems.of(broken),
-            is_open=True,
-        ),
-        "/metrics": _system_item(
-            "metrics",
-            "Read the metrics in the Prometheus text format.",
-            {"text/plain": {"schema": {"type": "string"}}},
-            problems.of([*closed, errors.FlowFabricError]),
-        ),
-        "/v1/openapi.json": _system_item(
-            "tasks",
-            "Read this document with the tasks that workers run now, and the schemas of their inputs.",
-            {JSON: {"schema": {"type": "object"}}},
-            problems.of([*closed, errors.FlowFabricError]),
-        ),
-    }
+    paths = {wire_batch.PATH: _batch_item(components, problems)}
+
+    def add(path: str, name: str, schema: Schema, summary: str, *, is_open: bool = False) -> None:
+        item: dict[str, Any] = {"operationId": name, "tags": [SYSTEM], "summary": summary}
+        if is_open:
+            item["security"] = []
+        refusals: list[type[errors.FlowFabricError]] = [] if is_open else [errors.Unauthorized]
+        refusals += [
+            errors.FlowFabricError,
+            *([errors.Unavailable] if is_open or name == "capabilities" else []),
+        ]
+        content = {"text/plain" if name == "metrics" else JSON: {"schema": schema}}
+        item["responses"] = {"200": {"description": summary, "content": content}, **problems.of(refusals)}
+        paths[path] = {"get": item}
+
+    summary = "Read the properties of the store, and how much a request may carry."
+    add("/v1/capabilities", "capabilities", capabilities, summary)
+    add(
+        "/v1/access",
+        "access",
+        components.schema(Access),
+        "Read the name and the rights of the request's token.",
+    )
+    for name, (status, summary) in _PROBES.items():
+        schema = {"type": "object", "properties": {"status": {"const": status}}, "required": ["status"]}
+        add(f"/{name}", name, schema, summary, is_open=True)
+    add("/metrics", "metrics", {"type": "string"}, "Read the metrics in the Prometheus text format.")
+    summary = "Read this document with the tasks that workers run now, and the schemas of their inputs."
+    add("/v1/openapi.json", "tasks", {"type": "object"}, summary)
+    return paths
 
 
 def _batch_item(components: Components, problems: _Problems) -> dict[str, Any]:
@@ -467,15 +470,35 @@ def _batch_item(components: Components, problems: _Problems) -> dict[str, Any]:
     }
 
 
-def _status(text: str) -> Schema:
-    return {"type": "object", "properties": {"status": {"const": text}}, "required": ["status"]}
+# The tasks that workers run now ----------------------------------------------------------------------------------
 
 
-def _system_item(
-    name: str, summary: str, content: dict[str, Any], refusals: dict[str, Any], *, is_open: bool = False
-) -> dict[str, Any]:
-    item: dict[str, Any] = {"operationId": name, "tags": [SYSTEM], "summary": summary}
-    if is_open:
-        item["security"] = []
-    item["responses"] = {"200": {"description": summary, "content": content}, **refusals}
-    return {"get": item}
+async def running_tasks(stores: Stores, bounds: Bounds) -> list[TaskInfo]:
+    """Read what workers say of the tasks that they run: those of the token's namespace, or the default one."""
+    namespace = Namespace(bounds.chosen or bounds.namespaces[0]) if bounds.namespaces else DEFAULT_NAMESPACE
+    page = await stores.worker.list(WorkerList(namespace=namespace, limit=limits.PAGE_MAX))
+    kinds = sorted({kind for worker in page.workers if worker.alive for kind in worker.kinds})
+    found: list[TaskInfo] = []
+    for kind in [kind for kind in kinds if bounds.has_task(kind)][:TASKS_MAX]:
+        try:
+            found.append(await stores.worker.read_task(TaskRead(namespace=namespace, kind=kind)))
+        except TaskNotFound:  # its worker says nothing
+            continue
+    return found
+
+
+def with_tasks(document: dict[str, Any], tasks: Sequence[TaskInfo]) -> dict[str, Any]:
+    """Add tasks to a description that was built for this."""
+    create = document["paths"]["/v1/executions"]["post"]["requestBody"]["content"]["application/json"]
+    examples: dict[str, Any] = {}
+    create["examples"] = examples
+    for task in tasks:
+        schema: dict[str, Any] = msgspec.json.decode(task.input_schema) if task.input_schema else {}
+        name = re.sub(r"[^A-Za-z0-9._-]", "_", task.kind)
+        # An identity of its own: what it refers to is inside of it.
+        document["components"]["schemas"][f"input.{name}"] = {"$id": f"tasks/{name}", **schema}
+        properties: dict[str, Any] = schema.get("properties", {})
+        required: list[str] = schema.get("required", [])
+        given = {each: properties[each].get("default") for each in required}
+        examples[name] = {"summary": task.about, "value": {"kind": task.kind, "input": given}}
+    return document

@@ -14,7 +14,7 @@ import signal
 import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import asynccontextmanager, contextmanager, suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import uvicorn
 
@@ -29,8 +29,8 @@ from flowfabric.contract.paging import pages
 from flowfabric.contract.states import Durability, LaneState
 from flowfabric.deadlines import within
 from flowfabric.engine.supervisor import Engine, Supervisor
+from flowfabric.server.answers import answer_while_away
 from flowfabric.server.app import Application, MetricsApplication, create_app
-from flowfabric.server.away import answer_while_away
 from flowfabric.server.connections import Connections, Deadlines
 from flowfabric.server.notices import Notices
 from flowfabric.server.protocol import protocol_for
@@ -226,12 +226,11 @@ async def seed_lanes(backend: Backend, lanes: tuple[str, ...]) -> None:
             await backend.lane.set_state(LaneSetState(lane=Lane(lane), state=LaneState.ACTIVE))
 
 
-class RunningServer:
+class RunningServer(NamedTuple):
     """A server that runs in this process."""
 
-    def __init__(self, application: Application, url: str) -> None:
-        self.application = application
-        self.url = url
+    application: Application
+    url: str
 
 
 @asynccontextmanager

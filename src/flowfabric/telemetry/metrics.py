@@ -5,7 +5,8 @@ It has what this process did. What a store holds is in `flowfabric.telemetry.sto
 
 from __future__ import annotations
 
-from typing import Final
+from functools import cache, partial
+from typing import Any, Final
 
 from prometheus_client import (
     CollectorRegistry,
@@ -29,90 +30,54 @@ DIMENSIONS_MAX: Final = 100
 _FAST: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
 _LATE: Final = (0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1_800.0)
 
-HTTP_REQUESTS: Final = Counter(
-    "ff_http_requests", "Requests answered.", ("method", "path", "status"), registry=REGISTRY
+_counter: Final = partial(Counter, registry=REGISTRY)
+_histogram: Final = partial(Histogram, buckets=_FAST, registry=REGISTRY)
+
+HTTP_REQUESTS: Final = _counter("ff_http_requests", "Requests answered.", ("method", "path", "status"))
+HTTP_SECONDS: Final = _histogram(
+    "ff_http_request_duration_seconds", "Time to answer a request.", ("method", "path", "status")
 )
-HTTP_SECONDS: Final = Histogram(
-    "ff_http_request_duration_seconds",
-    "Time to answer a request.",
-    ("method", "path", "status"),
-    buckets=_FAST,
-    registry=REGISTRY,
+OPERATIONS: Final = _counter("ff_operations", "Operations by outcome code.", ("op", "outcome"))
+OPERATION_SECONDS: Final = _histogram(
+    "ff_operation_duration_seconds", "Time of an operation, long waits included.", ("op",)
 )
-OPERATIONS: Final = Counter(
-    "ff_operations", "Operations by outcome code.", ("op", "outcome"), registry=REGISTRY
+RENEWALS: Final = _counter("ff_lease_renewal", "Lease renewals by outcome.", ("outcome",))
+ATTEMPTS: Final = _counter("ff_attempt_outcome", "Attempts by how they ended.", ("lane", "outcome"))
+AT_CAPACITY: Final = _counter("ff_worker_at_capacity", "Grants refused because the worker was full.")
+CLAIM_SECONDS: Final = _histogram("ff_claim_from_grant_duration_seconds", "Time to use a grant.", ("lane",))
+TIMER_ROUNDS: Final = _counter("ff_scanner_cycle", "Rounds of timers served, by kind.", ("scanner",))
+TIMER_SECONDS: Final = _histogram(
+    "ff_scanner_cycle_duration_seconds", "Time of a round of timers, by kind.", ("scanner",)
 )
-OPERATION_SECONDS: Final = Histogram(
-    "ff_operation_duration_seconds",
-    "Time of an operation, long waits included.",
-    ("op",),
-    buckets=_FAST,
-    registry=REGISTRY,
-)
-RENEWALS: Final = Counter("ff_lease_renewal", "Lease renewals by outcome.", ("outcome",), registry=REGISTRY)
-ATTEMPTS: Final = Counter(
-    "ff_attempt_outcome", "Attempts by how they ended.", ("lane", "outcome"), registry=REGISTRY
-)
-AT_CAPACITY: Final = Counter(
-    "ff_worker_at_capacity", "Grants refused because the worker was full.", registry=REGISTRY
-)
-CLAIM_SECONDS: Final = Histogram(
-    "ff_claim_from_grant_duration_seconds",
-    "Time to use a grant.",
-    ("lane",),
-    buckets=_FAST,
-    registry=REGISTRY,
-)
-TIMER_ROUNDS: Final = Counter(
-    "ff_scanner_cycle", "Rounds of timers served, by kind.", ("scanner",), registry=REGISTRY
-)
-TIMER_SECONDS: Final = Histogram(
-    "ff_scanner_cycle_duration_seconds",
-    "Time of a round of timers, by kind.",
-    ("scanner",),
-    buckets=_FAST,
-    registry=REGISTRY,
-)
-TIMER_LATENESS: Final = Histogram(
+TIMER_LATENESS: Final = _histogram(
     "ff_timer_lateness_seconds",
     "How late the most overdue timer of a round was, by kind.",
     ("scanner",),
     buckets=_LATE,
-    registry=REGISTRY,
 )
 TIMERS_LOOKED: Final = Gauge(
     "ff_timer_last_look_timestamp_seconds",
     "When this process last looked for timers that are due; 0 if it runs none.",
     registry=REGISTRY,
 )
-NO_ROOM: Final = Counter(
-    "ff_no_room", "Calls refused for lack of room, by what was full.", ("pool",), registry=REGISTRY
+NO_ROOM: Final = _counter("ff_no_room", "Calls refused for lack of room, by what was full.", ("pool",))
+QUOTA_HITS: Final = _counter("ff_quota_hit", "Work kept out by a quota, by what was full.", ("reason",))
+BUDGET_HITS: Final = _counter(
+    "ff_budget_hit", "Work kept out by a budget, and usage it refused, by what was used up.", ("dimension",)
 )
-QUOTA_HITS: Final = Counter(
-    "ff_quota_hit", "Work kept out by a quota, by what was full.", ("reason",), registry=REGISTRY
+LIMITS_MISSING: Final = _counter(
+    "ff_limit_missing", "Work kept out because it names a limit that nobody has defined.", ("concept",)
 )
-BUDGET_HITS: Final = Counter(
-    "ff_budget_hit",
-    "Work kept out by a budget, and usage it refused, by what was used up.",
-    ("dimension",),
-    registry=REGISTRY,
-)
-LIMITS_MISSING: Final = Counter(
-    "ff_limit_missing",
-    "Work kept out because it names a limit that nobody has defined.",
-    ("concept",),
-    registry=REGISTRY,
-)
-SHUTDOWN_TIMEOUTS: Final = Counter(
-    "ff_shutdown_timeout", "Shutdown steps that overran their grace.", registry=REGISTRY
-)
+SHUTDOWN_TIMEOUTS: Final = _counter("ff_shutdown_timeout", "Shutdown steps that overran their grace.")
 
 _lanes: set[str] = set()
 _dimensions: set[str] = set()
-_requests: dict[tuple[str, str, int], tuple[Counter, Histogram]] = {}
-_operations: dict[tuple[str, str], tuple[Counter, Histogram]] = {}
-_attempts: dict[tuple[str, str], Counter] = {}
-_renewals: dict[str, Counter] = {}
+
+
+@cache
+def _series(metric: Any, *labels: object) -> Any:
+    """Return a metric's series; the library's own look-up takes a lock and checks the labels each time."""
+    return metric.labels(*labels)
 
 
 def lane_label(lane: str) -> str:
@@ -131,25 +96,14 @@ def _bounded(value: str, known: set[str], most: int) -> str:
 
 def http_request(method: str, path: str, status: int, seconds: float) -> None:
     """Count a request and its time; `path` is the route's template."""
-    key = (method, path, status)
-    counters = _requests.get(key)
-    if counters is None:
-        labels = (method, path, str(status))
-        counters = _requests[key] = (HTTP_REQUESTS.labels(*labels), HTTP_SECONDS.labels(*labels))
-    total, duration = counters
-    total.inc()
-    duration.observe(seconds)
+    _series(HTTP_REQUESTS, method, path, status).inc()
+    _series(HTTP_SECONDS, method, path, status).observe(seconds)
 
 
 def operation(name: str, outcome: str, seconds: float) -> None:
     """Count an operation such as `execution.create` and its time; `outcome` is `ok` or an error code."""
-    key = (name, outcome)
-    counters = _operations.get(key)
-    if counters is None:
-        counters = _operations[key] = (OPERATIONS.labels(name, outcome), OPERATION_SECONDS.labels(name))
-    total, duration = counters
-    total.inc()
-    duration.observe(seconds)
+    _series(OPERATIONS, name, outcome).inc()
+    _series(OPERATION_SECONDS, name).observe(seconds)
 
 
 def timers_looked() -> None:
@@ -191,19 +145,12 @@ def shutdown_timed_out() -> None:
 
 def lease_renewed(outcome: str) -> None:
     """Count a renewal: `ok` or `error`."""
-    counter = _renewals.get(outcome)
-    if counter is None:
-        counter = _renewals[outcome] = RENEWALS.labels(outcome)
-    counter.inc()
+    _series(RENEWALS, outcome).inc()
 
 
 def attempt_ended(lane: str, outcome: str) -> None:
     """Count an attempt: `ok`, `error`, `timeout`, `cancelled` or `retry`."""
-    key = (lane_label(lane), outcome)
-    counter = _attempts.get(key)
-    if counter is None:
-        counter = _attempts[key] = ATTEMPTS.labels(*key)
-    counter.inc()
+    _series(ATTEMPTS, lane_label(lane), outcome).inc()
 
 
 def grant_used(lane: str, seconds: float) -> None:

@@ -105,14 +105,6 @@ def current_traceparent() -> str | None:
     return carrier.get(_FIELD)
 
 
-def trace_id_of(traceparent: str | None) -> str | None:
-    """Return the trace id inside a well-formed traceparent, for logs."""
-    if traceparent is None:
-        return None
-    parts = traceparent.split("-")
-    return parts[1] if len(parts) == 4 and len(parts[1]) == 32 else None
-
-
 class _Opened(AbstractContextManager["Span | None"]):
     """One span while it is the current one."""
 
