@@ -225,7 +225,7 @@ class RunOperator:
 
     async def signal(self, chance: random.Random, op: Any) -> None:
         value, began = f"message {History.current.count('', 'message')}", now()
-        key = value if chance.random() < 0.8 else "repeated"
+        key = value if chance.random() < 0.6 else "repeated"
         if await persist(lambda: self.run.signal(op["wait"], value, idempotency_key=key)) is not None:
             History.current.note("signalled", self.id, name=op["wait"], value=value, began=began, key=key)
 

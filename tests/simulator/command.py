@@ -159,17 +159,17 @@ def explain(case: Case, report: Report, options: argparse.Namespace) -> None:
 
 
 def find_planted(names: list[str]) -> int:
-    """Look for each planted fault, first with the seed that has found it before."""
+    """Look for each planted fault. A seed counts only if it passes without the fault."""
     missed = 0
     for name in names:
         if (problem := planting.problem_of(name)) is not None:
             print(f"{name}: CANNOT BE PLANTED: {problem}", flush=True)
             missed += 1
             continue
-        for seed in map(str, dict.fromkeys([planting.FAULTS[name].seed, *range(1, PLANTED_SEEDS_MAX + 1)])):
+        for tries, seed in enumerate(planting.seeds_for(name, PLANTED_SEEDS_MAX), 1):
             case = Case(seed, scenarios.draw(seed))
             if (found := run(replace(case, planted=name)).violations) and not run(case).violations:
-                print(f"{name}: found by seed {seed}: {found[0]['check']}", flush=True)
+                print(f"{name}: found by seed {seed}, try {tries}: {found[0]['check']}", flush=True)
                 break
         else:
             print(f"{name}: MISSED by {PLANTED_SEEDS_MAX} seeds", flush=True)

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import functools
 import gc
+import math
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from types import CodeType, FunctionType
@@ -15,14 +17,15 @@ from types import CodeType, FunctionType
 import msgspec
 
 import flowfabric
+from tests.simulator import scenarios
 
 
 class Fault(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     old: str
     new: str
     """With as many lines as `old`."""
-    seed: int = 1
-    """A seed from 1 to 100 that finds it."""
+    needs: tuple[str, ...] = ()
+    """Patterns for the JSON of a scenario. Seeds with more matches are tried first."""
 
 
 FAULTS = msgspec.toml.decode(Path(__file__).with_name("planted.toml").read_bytes(), type=dict[str, Fault])
@@ -40,6 +43,16 @@ def problem_of(name: str) -> str | None:
     if count != 1:
         return f"its old text occurs {count} times"
     return None if fault.old.count("\n") == fault.new.count("\n") else "it changes the number of lines"
+
+
+def seeds_for(name: str, count: int) -> list[str]:
+    """Return the seeds from 1 to `count`, the most promising first."""
+
+    def matches(seed: str) -> int:
+        text = msgspec.json.encode(scenarios.draw(seed)).decode()
+        return math.prod(len(re.findall(each, text)) for each in FAULTS[name].needs)
+
+    return sorted(map(str, range(1, count + 1)), key=matches, reverse=True)
 
 
 def plant(name: str) -> None:

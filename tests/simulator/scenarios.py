@@ -30,7 +30,7 @@ MOMENTS = ("start", "start", "end", "end", "end", "did", "begin", "returns", "go
 
 def draw(seed: str) -> list[Event]:
     chance = random.Random(f"{seed}/scenario")
-    kinds = _some(chance, OPTIONS, chance.choice([0.2, 0.5]))
+    kinds = _some(chance, OPTIONS, chance.choice([0.05, 0.2, 0.5]))
     items, operations = _some(chance, ITEMS, 0.7), _some(chance, ON_RUNS, 0.6)
     namespaces = ["default"] * 2 + ["other"] * (chance.random() < 0.3)
     events: list[Event] = []
@@ -108,6 +108,8 @@ class _Drawer:
             "kind": chance.choice(self.kinds),
             "plan": self.plan(0, ""),
         }
+        if event["kind"] == "paid":
+            event["plan"].insert(0, self.item("spend", "", 0))
         if chance.random() < 0.15:
             plans = [self.plan(1, f"m{member}.") for member in range(3)]
             join = chance.choice(["all", "first", "quorum", "outcomes", "chain"])
@@ -145,6 +147,9 @@ class _Drawer:
             events.append(
                 {"act": "operate", "run": submission["id"], "ops": messages, "t": submission["t"] + 2}
             )
+        for wait in (item["name"] for item in submission["plan"] if "signers" in item):
+            votes = [{"op": "approve", "x": chance.randrange(10**6), "wait": wait} for _ in range(2)]
+            events.append({"act": "operate", "run": submission["id"], "ops": votes, "t": submission["t"] + 2})
         if submission["kind"] == "trimmed" or any(name.startswith("stream") for name in steps):
             follow = {"op": "follow", "x": chance.randrange(10**6)}
             events.append({"act": "operate", "run": submission["id"], "ops": [follow], "t": submission["t"]})
@@ -181,7 +186,7 @@ class _Drawer:
             case "sleep" | "delay" | "back_off":
                 item |= maybe(1, seconds=[1, 2, 3, 5])
             case "wait":
-                item |= maybe(0.2, signers=[2]) | maybe(0.6, timeout=[1, 2, 5, 10])
+                item |= maybe(0.3, signers=[2]) | maybe(0.6, timeout=[1, 2, 5, 10])
             case "inbox":
                 item |= maybe(1, count=[1, 2, 3], timeout=[2, 5, 10])
             case "stream":
