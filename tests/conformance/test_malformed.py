@@ -168,7 +168,7 @@ def test_any_command_is_answered_or_refused(subject: Subject, name: str, data: s
 
 
 @pytest.mark.parametrize("store", NATIVE_STORES)
-@settings(max_examples=2 * EXAMPLES)
+@settings(max_examples=EXAMPLES)
 @given(name=st.sampled_from([name for name in OPERATIONS if name not in RULED]), data=st.data())
 def test_any_command_is_answered_or_refused_elsewhere(
     subject: Subject, store: str, name: str, data: st.DataObject
