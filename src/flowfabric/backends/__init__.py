@@ -203,9 +203,9 @@ async def back_up(
 
         raise not_copied(destination)
     if kind == POSTGRES:
-        from flowfabric.backends.postgres import programs
+        from flowfabric.backends.postgres.backups import dump
 
-        return await programs.dump(url, destination, program)
+        return await dump(url, destination, program)
     if not await is_older(url):
         backend = await connect(url)
         try:
@@ -240,7 +240,7 @@ async def restore(
     if len(copies) != 1:
         raise Misuse("the backup of this store is one file")
     if kind == POSTGRES:
-        from flowfabric.backends.postgres.restoring import restore as restore_postgres
+        from flowfabric.backends.postgres.backups import restore as restore_postgres
 
         await restore_postgres(url, Path(copies[0]), program)
         return

@@ -1,4 +1,4 @@
-"""Postgres's own programs: how they are run, and `pg_dump`, which copies a store of any version as it is."""
+"""Backups by Postgres's own programs: `pg_dump` copies a store of any version, and `pg_restore` brings it back."""
 
 from __future__ import annotations
 
@@ -28,15 +28,15 @@ async def dump(url: str, destination: Path, program: str) -> BackupReport:
     partial = copies.partial_name(destination)
     try:
         partial.touch(mode=0o600)
-        said = await run(
+        complaint = await _run(
             program,
             target.listener or target.where,
             "--format=custom",
             f"--schema={target.schema}",
             f"--file={partial}",
         )
-        if said:
-            raise Misuse(f"{target.public_url} was not copied: {said}")
+        if complaint:
+            raise Misuse(f"{target.public_url} was not copied: {complaint}")
         size = copies.publish(partial, destination)
     finally:
         copies.remove(partial)
@@ -44,8 +44,43 @@ async def dump(url: str, destination: Path, program: str) -> BackupReport:
     return BackupReport(path=str(destination), bytes=size, elapsed_ms=elapsed_ms)
 
 
-async def run(program: str, where: Where, *words: str) -> str:
-    """Run a program on a database; return what it says when it fails, else nothing."""
+async def restore(url: str, dump: Path, program: str) -> None:
+    """Play a dump back into a database that has no store, in one transaction: all of it, or nothing.
+
+    The role that does it owns what it makes; rights of others are not in a store's dump.
+    Raises: Misuse when there is a store already or the dump cannot be restored, Unavailable.
+    """
+    target = opening.parse(url)
+    if not await _is_missing(url):
+        raise Misuse(
+            f"there is a store already at {target.public_url}, schema {target.schema}, and nothing is replaced",
+            next="restore into an empty database. If nothing in this store is wanted, stop every server and worker "
+            f"that uses it, and run DROP SCHEMA {target.schema} CASCADE",
+        )
+    complaint = await _run(
+        program,
+        target.listener or target.where,
+        "--single-transaction",
+        "--exit-on-error",
+        "--no-owner",
+        "--no-privileges",
+        str(dump),
+    )
+    if complaint:
+        raise Misuse(f"{dump} was not restored, and nothing was changed: {complaint}")
+    if await _is_missing(url):
+        raise Misuse(
+            f"{dump} was restored, but holds no store in the schema {target.schema}",
+            next="name the schema that was dumped in the URL: ?schema=NAME",
+        )
+
+
+async def _is_missing(url: str) -> bool:
+    return (await opening.migrate_store(url, plan_only=True, partitions=None, grant=())).is_new
+
+
+async def _run(program: str, where: Where, *words: str) -> str:
+    """Run a program on a database; return its error output when it fails, else nothing."""
     address, secrets = _connection(where)
     process = await asyncio.create_subprocess_exec(
         program,
@@ -58,14 +93,14 @@ async def run(program: str, where: Where, *words: str) -> str:
         stderr=asyncio.subprocess.PIPE,
     )
     try:
-        _, said = await process.communicate()
+        _, complaint = await process.communicate()
     except BaseException:
         process.kill()
         await process.wait()
         raise
     if not process.returncode:
         return ""
-    lines = said.decode("utf-8", "replace").strip().splitlines()[:LINES_SHOWN]
+    lines = complaint.decode("utf-8", "replace").strip().splitlines()[:LINES_SHOWN]
     return " ".join(lines) or f"{Path(program).name} exited with {process.returncode}"
 
 
