@@ -40,8 +40,8 @@ SHOWN_MAX: Final = 64 * 1024
 """Bytes of the form for people; of what is larger only the serialized one is kept."""
 
 
-class _Kept(msgspec.Struct, omit_defaults=True):
-    """What a node has returned that is no plain JSON. From `shown` on it is for people, and counts what models did."""
+class _NodeResult(msgspec.Struct, omit_defaults=True):
+    """A node's result that is no plain JSON. The fields from `shown` on are for people, and count models' usage."""
 
     langgraph: tuple[str, str]
     """As LangGraph's serializer has it: how, and the data in base64."""
@@ -81,11 +81,11 @@ def _async_node(node: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[
             return await node(*args, **kwargs)
 
         async def keep() -> Any:
-            return _kept(await node(*args, **kwargs))
+            return _encode_result(await node(*args, **kwargs))
 
         name = ctx.unique_name(_place(node))
         try:
-            return _restored(name, await ctx.step(name, keep))
+            return _decode_result(name, await ctx.step(name, keep))
         except StepFailed as failed:
             failed.reraise()
 
@@ -102,7 +102,7 @@ def _plain_node(node: Callable[..., Any]) -> Callable[..., Any]:
             raise Misuse("an async task awaits its graph: await graph.ainvoke(...)")
         name = ctx.unique_name(_place(node))
         try:
-            return _restored(name, ctx.step(name, lambda: _kept(node(*args, **kwargs))))
+            return _decode_result(name, ctx.step(name, lambda: _encode_result(node(*args, **kwargs))))
         except StepFailed as failed:
             failed.reraise()
 
@@ -127,7 +127,7 @@ def _place(node: Callable[..., Any]) -> str:
 # What is kept ------------------------------------------------------------------------------------------------------
 
 
-def _kept(value: Any) -> Any:
+def _encode_result(value: Any) -> Any:
     """Return plain JSON as it is, and anything else so that it can be made again."""
     objects = tuple(_inside(value))
     types = frozenset(_name_of(type(each)) for each in objects if _holds_data(type(each)))
@@ -137,18 +137,18 @@ def _kept(value: Any) -> Any:
     try:
         how, data = serializer.dumps_typed(value)
     except TypeError as error:
-        raise _unkept(str(error)) from error
+        raise _encode_error(str(error)) from error
     again = {type(each) for each in _inside(serializer.loads_typed((how, data)))}
     if lost := next(
         (type(each) for each in objects if not isinstance(each, PLAIN) and type(each) not in again), None
     ):
-        raise _unkept(f"define {lost.__qualname__} in a module, as a dataclass or pydantic model")
+        raise _encode_error(f"define {lost.__qualname__} in a module, as a dataclass or pydantic model")
     answers = [each for each in objects if isinstance(each, AIMessage)]
     usages = [each.usage_metadata for each in answers if each.usage_metadata is not None]
-    return _Kept(
+    return _NodeResult(
         langgraph=(how, base64.b64encode(data).decode()),
         types=sorted(types),
-        shown=_shown(value),
+        shown=_readable_form(value),
         model=next((str(name) for each in answers if (name := each.response_metadata.get("model_name"))), ""),
         usage={
             "input_tokens": sum(each["input_tokens"] for each in usages),
@@ -160,11 +160,11 @@ def _kept(value: Any) -> Any:
     )
 
 
-def _restored(name: str, value: Any) -> Any:
+def _decode_result(name: str, value: Any) -> Any:
     """Make again what a node has returned."""
     if not (isinstance(value, dict) and MARK in value):
         return cast("Any", value)
-    found = msgspec.convert(value, _Kept)
+    found = msgspec.convert(value, _NodeResult)
     for module, kind in found.types:
         if _type_named(module, kind) is None:
             raise PermanentError(
@@ -180,7 +180,7 @@ def _serializer(types: frozenset[tuple[str, str]]) -> JsonPlusSerializer:
     return JsonPlusSerializer(allowed_msgpack_modules=tuple(types) or None)
 
 
-def _unkept(why: str) -> PermanentError:
+def _encode_error(why: str) -> PermanentError:
     return PermanentError(f"what a node returned cannot be kept: {why}", category="step_encode_error")
 
 
@@ -229,7 +229,7 @@ def _type_named(module: str, name: str) -> type | None:
     return found if isinstance(found, type) and _holds_data(found) else None
 
 
-def _shown(value: Any) -> Any:
+def _readable_form(value: Any) -> Any:
     """Return the form for people, or nothing: that is no reason to fail."""
 
     def describe(each: Any) -> Any:

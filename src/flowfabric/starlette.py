@@ -169,7 +169,9 @@ class _Events(Response):
                             yield _event(END, msgspec.json.encode(state), END)
                             return
                         if frame.frame_type != ATTEMPT_STARTED:
-                            yield _event(frame.frame_type, self._named(frame, _data(frame)), frame.cursor)
+                            yield _event(
+                                frame.frame_type, self._with_task_name(frame, _data(frame)), frame.cursor
+                            )
                         waiting, silent_s = asyncio.ensure_future(anext(frames, None)), 0.0
                     elif (silent_s := silent_s + LOOK_EVERY_S) >= HEARTBEAT_S:
                         yield b": waiting\n\n"
@@ -178,7 +180,7 @@ class _Events(Response):
                 waiting.cancel()
                 await asyncio.wait({waiting})
 
-    def _named(self, frame: RunFrame, data: bytes) -> bytes:
+    def _with_task_name(self, frame: RunFrame, data: bytes) -> bytes:
         """Say who has written something, where that may be several."""
         return b'{"task":%s,"value":%s}' % (msgspec.json.encode(frame.task), data) if self._is_whole else data
 
@@ -196,14 +198,14 @@ class _Events(Response):
                     self._started[frame.execution_id] = frame
                 return []
             before = [frame] if self._is_retried(frame) or started is not None else []
-        return [await self._kept(each) for each in before]
+        return [await self._restart_event(each) for each in before]
 
-    async def _kept(self, before: RunFrame) -> bytes:
+    async def _restart_event(self, before: RunFrame) -> bytes:
         kept = [
             b'{"type":%s,"value":%s}' % (msgspec.json.encode(each.frame_type), _data(each))
             for each in await self._run.kept_frames(before)
         ]
-        data = self._named(before, b"[%s]" % b",".join(kept))
+        data = self._with_task_name(before, b"[%s]" % b",".join(kept))
         return b"event: %s\ndata: %s\n\n" % (ATTEMPT_STARTED.encode(), data)
 
     def _is_retried(self, frame: RunFrame) -> bool:

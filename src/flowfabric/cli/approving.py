@@ -187,7 +187,7 @@ async def signal(
     ] = None,
 ) -> None:
     """Send a signal to a run, or a message to its inbox; it is kept if the run does not wait for it yet."""
-    from flowfabric.client.answering import said_of, signal as send_by_name
+    from flowfabric.client.answering import misspelling_hint, signal as send_by_name
 
     payload = read_payload(input_text, JSON_TYPE, "--input")
     client = await session.client()
@@ -204,7 +204,7 @@ async def signal(
         ),
     )
     _show_delivery(session, whole, f"{key} has the signal", reply)
-    if isinstance(reply, SignalAccepted) and (hint := said_of(key, reply)):
+    if isinstance(reply, SignalAccepted) and (hint := misspelling_hint(key, reply)):
         output.note(printable(f"it is kept for later: {hint}"))
 
 

@@ -42,7 +42,7 @@ class _Bound:
 
 
 class _Method:
-    """What a class holds instead of the function."""
+    """The descriptor that stands in a class for the function."""
 
     def __init__(self, function: Callable[..., Any], how: str) -> None:
         self._function: Final = function

@@ -1,4 +1,4 @@
-"""What a run and everything that it has called write, live and as one stream.
+"""The output of a run and of all runs that it has called, live and as one stream.
 
 The stream of each of them is followed by itself.
 """
@@ -56,7 +56,7 @@ class Relative(msgspec.Struct, frozen=True):
 
 
 class Written(Protocol):
-    """What has to be known of a frame."""
+    """The fields that order frames."""
 
     @property
     def cursor(self) -> str:
@@ -86,7 +86,7 @@ class _Cursor:
         self._ended_ms: int = 0
         self._root: str = _short(root)
         self._is_alone: bool = text is None or _ALONE.fullmatch(text) is not None
-        """Nobody else has written."""
+        """Only the run itself has written."""
         if text is None:
             return
         ended, *latest = ["0", f"{self._root}={text}"] if self._is_alone else text.split("~")
@@ -162,10 +162,10 @@ class Family(Generic[FrameT]):
         self._relatives: Sequence[Relative] = ()
         """As they were when it was looked for them last."""
         self._read_whole: set[ExecutionId] = set()
-        """Those whose streams have been read to their ends."""
+        """Runs whose streams have been read to the end."""
         self._slots: asyncio.Semaphore = asyncio.Semaphore(LIVE_MAX)
         self._passed_whole: set[ExecutionId] = set()
-        """Those that whoever reads here has got to their ends."""
+        """Runs whose last frame has been yielded to the caller."""
         self._found: asyncio.Queue[tuple[Relative, FrameT | None] | None] = asyncio.Queue(WAITING_MAX)
         """Frames, and none for the end of a stream."""
 

@@ -217,7 +217,7 @@ class HttpStores:
             return frozenset(Scope)
         if answer.status != 200:
             raise self._error(answer, "GET /v1/access")
-        return self._decoded(answer, lambda body: msgspec.json.decode(body, type=_Access)).allows
+        return self._decode(answer, lambda body: msgspec.json.decode(body, type=_Access)).allows
 
     async def _up_to_date(self, command: msgspec.Struct, now: float) -> Capabilities:
         """Return the capabilities, asked for again now and then while the server lacks what this command uses."""
@@ -233,7 +233,7 @@ class HttpStores:
             answer = await self._ask("/v1/capabilities", min(remaining_s, self._attempt_timeout_s))
             if answer.status != 200:
                 raise _as_trouble(self._error(answer, "GET /v1/capabilities"), answer)
-            return self._decoded(answer, lambda body: msgspec.json.decode(body, type=Capabilities))
+            return self._decode(answer, lambda body: msgspec.json.decode(body, type=Capabilities))
 
         found: Capabilities = await self._until(deadline, once, repeatable=True)
         self._capabilities = found
@@ -293,7 +293,7 @@ class HttpStores:
             )
             if not 200 <= answer.status < 300:
                 raise _as_trouble(self._error(answer, operation.name), answer)
-            reply = self._decoded(answer, partial(wire.decode_reply, operation))
+            reply = self._decode(answer, partial(wire.decode_reply, operation))
             if isinstance(reply, ExecutionsCreated):
                 try:
                     resend.check_items(reply)
@@ -365,7 +365,7 @@ class HttpStores:
     async def _ask(self, path: str, timeout_s: float) -> Answer:
         return await self._transport.exchange(Request(method="GET", path=path), timeout_s)
 
-    def _decoded(self, answer: Answer, decode: Callable[[bytes], Decoded]) -> Decoded:
+    def _decode(self, answer: Answer, decode: Callable[[bytes], Decoded]) -> Decoded:
         try:
             found = decode(answer.body)
         except (msgspec.DecodeError, UnicodeDecodeError, FlowFabricError) as error:
@@ -470,7 +470,7 @@ class HttpStores:
                 answer = await self._transport.answer_of(request, response)
                 if answer.status != 200:
                     raise _as_trouble(self._error(answer, f"GET {sent.path}"), answer)
-                page: FramePage = self._decoded(answer, partial(wire.decode_reply, _TAIL))
+                page: FramePage = self._decode(answer, partial(wire.decode_reply, _TAIL))
                 yield page, not page.frames and page.closed_at_ms is not None
                 return
             self._is_known = True

@@ -1,4 +1,4 @@
-"""What tasks log and print, line by line. Nothing tells a client of new lines, so it looks now and then."""
+"""The lines that tasks log and print. No event announces new lines, so the client polls."""
 
 from __future__ import annotations
 

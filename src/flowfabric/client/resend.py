@@ -36,7 +36,7 @@ from flowfabric.contract.schedule import ScheduleTrigger
 from flowfabric.contract.signal import SignalDecide, SignalDeliver, SignalSend
 
 TRANSIENT: Final = (Unavailable, ResourceExhausted, RequestTimeout)
-"""What a server says when it could not get to the request, as opposed to what the domain refuses."""
+"""Errors of a server that could not get to the request, as opposed to refusals of the operation."""
 
 BACKOFF_FIRST_S: Final = 0.05
 BACKOFF_MAX_S: Final = 2.0

@@ -1,4 +1,4 @@
-"""What can be submitted: anything with a name that turns arguments into a payload and a payload into a result."""
+"""Tasks as submitters see them: a name, an encoder of arguments and a decoder of results."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from typing_extensions import TypeVar as TypeVarWithDefault
 
     ResultT = TypeVarWithDefault("ResultT", default=Any)
-    """What a task returns; of a task known by name only, anything."""
+    """A task's result type; `Any` for a task known by name only."""
 else:
     ResultT = TypeVar("ResultT")
 
@@ -47,7 +47,7 @@ class Submittable(Protocol[ResultT_co]):
 
 
 class HandlerContext(Protocol):
-    """What a worker gives a task as its first argument, and nobody submits."""
+    """The context that a worker passes to a task as its first argument; it is never submitted."""
 
     @property
     def fencing_token(self) -> int:

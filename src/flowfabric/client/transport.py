@@ -64,7 +64,7 @@ class Trouble(Exception):
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
-    """What to send."""
+    """One HTTP request."""
 
     method: str
     path: str
@@ -77,7 +77,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True):
-    """What came back."""
+    """One HTTP response, read whole."""
 
     status: int
     content_type: str
@@ -133,7 +133,7 @@ class Transport:
         self._turns: asyncio.Semaphore | None = None
         self._skew_ms: int = 0
         self._clock_began_s: float | None = None
-        """What our clock showed when the monotonic one began, as the server's was last heard of."""
+        """Offset of the wall clock from the monotonic one when the server last sent its time."""
         self._date: str = ""
         self.closed: bool = False
 

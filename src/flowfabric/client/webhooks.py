@@ -16,7 +16,7 @@ from flowfabric.client.durations import Duration, milliseconds
 from flowfabric.contract.errors import FlowFabricError, Misuse
 
 _STANDARD: Final = ("webhook-", "svix-")
-"""What the headers of Standard Webhooks begin with; many services still use the older one."""
+"""Header prefixes of Standard Webhooks; many services still use the older one."""
 
 
 class _Event(msgspec.Struct):

@@ -1,4 +1,4 @@
-"""What a backend is: the stores of all concepts, what it can physically do, and the engine's seam to it.
+"""The interface of a backend: the stores of all concepts, its capabilities, and the engine's seam to it.
 
 `Stores` is what everybody above a backend uses, and what the HTTP client has too. `Backend` adds what only an embedded
 store has: the due-time index for timers, health, maintenance.
@@ -233,7 +233,7 @@ class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CopyReport(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of copying one store into another."""
+    """The outcome of copying one store into another."""
 
     runs: int
     """How many there are."""

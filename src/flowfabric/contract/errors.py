@@ -116,7 +116,7 @@ class InvalidToken(Refused, code="invalid_token", status=403):
 
 
 class WaitpointClosed(Refused, code="waitpoint_closed"):
-    """Nobody waits for this any more: it was answered, ran out of time, or the run has ended."""
+    """The run no longer waits for this: it was answered, ran out of time, or the run has ended."""
 
 
 class OwnSubmission(Refused, code="own_submission", status=403):
@@ -282,7 +282,7 @@ class StaleLease(Refused, code="stale_lease"):
 
 
 class LeaseConflict(Refused, code="lease_conflict", retryable=True):
-    """Somebody holds a live lease on this run."""
+    """A worker holds a live lease on this run."""
 
 
 class ExecutionNotEligible(Refused, code="execution_not_eligible"):

@@ -31,7 +31,7 @@ class Part(msgspec.Struct, frozen=True, omit_defaults=True):
     into: str = ""
     """Its place, as a JSON pointer; other text is the whole document."""
     takes_failures: bool = False
-    """What became of it goes there, also when that is no success."""
+    """Its outcome goes there, also after a failure."""
 
 
 class InParts(msgspec.Struct, frozen=True):

@@ -1,4 +1,4 @@
-"""What readers see of an execution: projections of the loaded records, and why it is not running."""
+"""A run as readers see it: projections of the loaded records, and why it is not running."""
 
 from __future__ import annotations
 

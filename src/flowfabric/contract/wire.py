@@ -307,7 +307,7 @@ def _payload_slices(shape: Shape, wire: Any, skip: set[str]) -> list[bytes]:
     return found
 
 
-class _Doubled(dict[str, Any]):
+class _DuplicateKeyObject(dict[str, Any]):
     """An object in which a key was given twice."""
 
     key = ""
@@ -317,7 +317,7 @@ def _mark_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     plain = dict(pairs)
     if len(plain) == len(pairs):
         return plain
-    doubled = _Doubled(plain)
+    doubled = _DuplicateKeyObject(plain)
     seen: set[str] = set()
     for key, _ in pairs:
         if key in seen:
@@ -328,7 +328,7 @@ def _mark_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _look_for_duplicates(value: Any, skip: set[str]) -> None:
-    if isinstance(value, _Doubled):
+    if isinstance(value, _DuplicateKeyObject):
         raise InvalidBody(f"the field {value.key} is given twice", field=value.key)
     if isinstance(value, dict):
         for key, inner in value.items():  # pyright: ignore[reportUnknownVariableType]

@@ -55,7 +55,7 @@ OPTIONS: Final = frozenset(inspect.signature(App.task).parameters) - {
     "priority",
     "show",
 }
-"""Those of `@app.task` for which Django has no name of its own."""
+"""Options of `@app.task` for which Django has no name of its own."""
 _RAISED: Final = re.compile(r"^([A-Za-z_][\w.]*)(?::|$)", re.MULTILINE)
 
 

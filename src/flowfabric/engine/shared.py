@@ -14,12 +14,12 @@ from flowfabric.engine.supervisor import ENGINES, Engine
 GRACE_S: Final = 5.0
 
 
-class _Shared(msgspec.Struct):
+class _SharedEngine(msgspec.Struct):
     engine: Engine
     users: int
 
 
-_SHARED: Final[WeakKeyDictionary[Backend, _Shared]] = WeakKeyDictionary()
+_SHARED: Final[WeakKeyDictionary[Backend, _SharedEngine]] = WeakKeyDictionary()
 
 
 async def begin_timers(backend: Backend) -> bool:
@@ -29,7 +29,9 @@ async def begin_timers(backend: Backend) -> bool:
         if backend in ENGINES:
             return False
         # Others that share a server's store may have lost it as well; those of a file have it as long as they live.
-        shared = _SHARED[backend] = _Shared(Engine(backend, after_outage=kind_of(backend.url) != SQLITE), 0)
+        shared = _SHARED[backend] = _SharedEngine(
+            Engine(backend, after_outage=kind_of(backend.url) != SQLITE), 0
+        )
         await shared.engine.start()
     shared.users += 1
     return True

@@ -83,7 +83,7 @@ ROUND_S: Final = 0.2
 UNDER_WAY_MAX: Final = 4_096
 
 UnderWay = dict[tuple[str, str], "asyncio.Task[bool]"]
-"""What is being served, by timer."""
+"""The tasks that serve timers now, by timer."""
 
 
 class FailureTracker:

@@ -1,4 +1,4 @@
-"""What a run asks people, and what the runs ask that it waits for: an assistant's user is asked all of it.
+"""The open approvals of a run and of the runs that it waits for, as questions to an assistant's user.
 
 A question has one key, which is its waitpoint's id, and is asked once: the protocol has no key come again after its
 answer, whatever that was. What the user has answered is a tag of the run that asks, so that every server knows.
@@ -41,7 +41,7 @@ class Question(msgspec.Struct, frozen=True):
     execution_id: ExecutionId
     waitpoint: WaitpointInfo
     answered: str
-    """What the run's tag says."""
+    """The value of the run's tag `ANSWERED`."""
 
 
 class Questions:

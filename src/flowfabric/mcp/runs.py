@@ -67,13 +67,13 @@ class TaskParams(RequestParams):
 
 
 class Answers(TaskParams):
-    """What the user has answered, by question."""
+    """The user's answers, by question."""
 
     input_responses: dict[str, Any] = Field(default_factory=dict)
 
 
 class _State(Result):
-    """What is said of a task whenever it is named."""
+    """The fields of every reply about a task."""
 
     model_config = ConfigDict(alias_generator=to_camel, populate_by_name=True)
 
@@ -144,16 +144,16 @@ class Runs(Extension):
         if params.name not in self._tasks or not _knows_tasks(ctx):
             return await call_next(ctx)
         try:
-            async with self._called(self._tasks[params.name], dict(params.arguments or {})) as run:
+            async with self._run_for_call(self._tasks[params.name], dict(params.arguments or {})) as run:
                 task = await self._state(run, ctx)
         except FlowFabricError as error:
-            return _failed(error.message)
+            return _error_result(error.message)
         handle = Handle(**task.model_dump(exclude={"result_type", "input_requests", "result"}))
         # The protocol has the field also where it is null, and models of a result are sent without.
         return {**handle.model_dump(by_alias=True, exclude_none=True), "ttlMs": handle.ttl_ms}
 
     @asynccontextmanager
-    async def _called(self, task: AnyTask, arguments: dict[str, Any]) -> AsyncGenerator[Run[Any]]:
+    async def _run_for_call(self, task: AnyTask, arguments: dict[str, Any]) -> AsyncGenerator[Run[Any]]:
         """Submit a run for a call, and cancel it if the client gives up the call: it would call again."""
         with CancelScope(shield=True) as scope:  # else nobody knows whether it exists
             run = await self._ff.submit(task, arguments=arguments, tags={CLIENT: _client()})
@@ -168,10 +168,10 @@ class Runs(Extension):
     def _tool(self, task: AnyTask) -> Callable[..., Any]:
         async def call(**arguments: Any) -> CallToolResult:
             try:
-                async with self._called(task, arguments) as run:
+                async with self._run_for_call(task, arguments) as run:
                     return _result(await run.result())
             except FlowFabricError as error:
-                return _failed(error.message)
+                return _error_result(error.message)
 
         hints = task.signature.annotations
         parameters = inspect.signature(task.function).parameters.values()
@@ -187,7 +187,7 @@ class Runs(Extension):
         return await self._state(self._run(ctx, params), ctx)
 
     async def _update(self, ctx: Context, params: Answers) -> Done:
-        seen = await self._seen(self._run(ctx, params))
+        seen = await self._read_snapshot(self._run(ctx, params))
         asked = await self._questions.of(seen.execution_id, seen.tags) if params.input_responses else ()
         for question in asked:  # what is not among them was answered before
             answer = params.input_responses.get(question.waitpoint.waitpoint_id)
@@ -200,7 +200,7 @@ class Runs(Extension):
 
     async def _cancel(self, ctx: Context, params: TaskParams) -> Done:
         run = self._run(ctx, params)
-        await self._seen(run)
+        await self._read_snapshot(run)
         with suppress(ExecutionNotActive):  # it has ended
             await run.cancel("the client cancelled it")
         return Done()
@@ -220,7 +220,7 @@ class Runs(Extension):
         except Refused as error:
             raise _unknown() from error
 
-    async def _seen(self, run: Run[Any]) -> ExecutionSnapshot:
+    async def _read_snapshot(self, run: Run[Any]) -> ExecutionSnapshot:
         """Read a run. Raises `MCPError` for one that is no task of this server, or was called by another client."""
         try:
             seen = await run.describe()
@@ -232,7 +232,7 @@ class Runs(Extension):
 
     async def _state(self, run: Run[Any], ctx: Context) -> Task:
         """Say how far a run is."""
-        seen = await self._seen(run)
+        seen = await self._read_snapshot(run)
         said = seen.progress.message if seen.progress is not None else None
         task = Task(
             task_id=run.id,
@@ -244,13 +244,13 @@ class Runs(Extension):
         )
         match seen.public_state:
             case PublicState.COMPLETED:
-                task.status, task.result = "completed", _dumped(_result(await run.result()))
+                task.status, task.result = "completed", _dump(_result(await run.result()))
             case PublicState.FAILED | PublicState.EXPIRED | PublicState.SKIPPED:
                 task.status = "completed"
                 try:
                     await run.result()
                 except RunEnded as error:
-                    task.result = _dumped(_failed(error.message))
+                    task.result = _dump(_error_result(error.message))
             case PublicState.CANCELLED:
                 task.status = "cancelled"
             case PublicState.SUSPENDED if _can_ask(ctx):
@@ -298,9 +298,9 @@ def _result(value: object) -> CallToolResult:
     return CallToolResult(content=[TextContent(type="text", text=text)])
 
 
-def _failed(message: str) -> CallToolResult:
+def _error_result(message: str) -> CallToolResult:
     return CallToolResult(content=[TextContent(type="text", text=message)], is_error=True)
 
 
-def _dumped(result: CallToolResult) -> dict[str, Any]:
+def _dump(result: CallToolResult) -> dict[str, Any]:
     return result.model_dump(mode="json", by_alias=True, exclude_none=True)

@@ -77,7 +77,7 @@ def _tool(operation: Operation, fields: tuple[str, ...], item: Json, schemas: Js
     known: Json = {part["name"]: part["schema"] for part in item.get("parameters", ())}
     needed: list[str] = [part["name"] for part in item.get("parameters", ()) if part.get("required")]
     if "requestBody" in item:
-        body = _resolved(item["requestBody"]["content"][openapi.JSON]["schema"], schemas)
+        body = _inline_references(item["requestBody"]["content"][openapi.JSON]["schema"], schemas)
         known |= body.get("properties", {})
         needed += body.get("required", [])
     return Tool(
@@ -85,7 +85,7 @@ def _tool(operation: Operation, fields: tuple[str, ...], item: Json, schemas: Js
         description=f"{operation.summary}\n{operation.description}".strip(),
         input_schema={
             "type": "object",
-            "properties": {name: _resolved(known[name], schemas) for name in fields},
+            "properties": {name: _inline_references(known[name], schemas) for name in fields},
             "required": [name for name in needed if name in fields],
         },
         annotations=ToolAnnotations(
@@ -97,16 +97,16 @@ def _tool(operation: Operation, fields: tuple[str, ...], item: Json, schemas: Js
     )
 
 
-def _resolved(schema: Any, schemas: Json) -> Any:
+def _inline_references(schema: Any, schemas: Json) -> Any:
     """Put what a schema refers to in its place: that of a tool stands alone."""
     if isinstance(schema, list):
-        return [_resolved(each, schemas) for each in cast("list[Any]", schema)]
+        return [_inline_references(each, schemas) for each in cast("list[Any]", schema)]
     if not isinstance(schema, dict):
         return schema
     known = cast("Json", schema)
     if "$ref" in known:
-        return _resolved(schemas[known["$ref"].rpartition("/")[2]], schemas)
-    return {name: _resolved(each, schemas) for name, each in known.items()}
+        return _inline_references(schemas[known["$ref"].rpartition("/")[2]], schemas)
+    return {name: _inline_references(each, schemas) for name, each in known.items()}
 
 
 async def call(client: Client, name: str, arguments: Mapping[str, Any]) -> str:

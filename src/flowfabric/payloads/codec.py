@@ -117,7 +117,7 @@ class PayloadCodec:
         data, is_json = payload.data, payload.content_type == JSON_CONTENT_TYPE
         large: dict[str, Reference] = {}
         if is_json:
-            given = {path: found for path, one in find(data, files.NAME) if (found := files.given_file(one))}
+            given = {path: found for path, one in find(data, files.NAME) if (found := files.handle_in(one))}
             for path, handle in given.items():
                 if self.large is None or run is None:
                     raise Misuse("a file belongs to a run: it cannot be sent where there is none yet")

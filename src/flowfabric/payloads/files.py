@@ -136,7 +136,7 @@ def environment_of_child() -> dict[str, str]:
     return {**os.environ, SECRET: _secret}
 
 
-def given_file(data: bytes) -> Handle | None:
+def handle_in(data: bytes) -> Handle | None:
     """Return the handle in JSON that a `File` has become; None for data that only looks like one."""
     try:
         handle = msgspec.json.decode(data, type=File).handle

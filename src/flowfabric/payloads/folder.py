@@ -75,7 +75,7 @@ class Folder:
             return path.open("rb")
         except FileNotFoundError as error:
             if self._root.is_dir():
-                raise _Gone(*error.args) from error
+                raise _MissingValue(*error.args) from error
             raise
 
     async def folders(self) -> AsyncIterator[str]:
@@ -107,7 +107,7 @@ class Folder:
     async def _run(self, work: Callable[[], T]) -> T:
         try:
             return await asyncio.to_thread(work)
-        except _Gone as error:
+        except _MissingValue as error:
             raise FileNotFoundError(*error.args) from error
         except OSError as error:
             raise Unavailable(
@@ -115,7 +115,7 @@ class Folder:
             ) from error
 
 
-class _Gone(Exception):
+class _MissingValue(Exception):
     """The folder is there, and the value is not."""
 
 

@@ -72,7 +72,7 @@ class LargeValues:
                 await asyncio.to_thread(digest.update, piece)
                 size += len(piece)
             reference = self._refer(run, digest.hexdigest(), size, handle.type)
-            await self._write(reference, _unchanged(handle.path, reference.digest))
+            await self._write(reference, _read_and_verify(handle.path, reference.digest))
         except OSError as error:
             raise Misuse(f"{handle.path} cannot be read: {error.strerror or error}") from error
         return replace(reference, is_file=True)
@@ -144,7 +144,7 @@ class LargeValues:
             self._written.popitem(last=False)
 
 
-async def _unchanged(path: str, expected: str) -> AsyncIterator[bytes]:
+async def _read_and_verify(path: str, expected: str) -> AsyncIterator[bytes]:
     """Yield the content of a file that was read before. Raises: `Misuse` at the end when it has changed since."""
     digest = hashlib.sha256()
     async for piece in pieces_in(path):

@@ -164,9 +164,14 @@ class CodecStores:
             case SignalDeliverMany():
                 return replace(command, signals=tuple([await self._encode(each) for each in command.signals]))
             case ScheduleSet(name=name):
-                return replace(command, input=await self._scheduled(command, command.namespace, name))
+                return replace(
+                    command, input=await self._encode_schedule_input(command, command.namespace, name)
+                )
             case SchedulePublish(namespace=namespace):
-                inputs = [await self._scheduled(each, namespace, each.kind) for each in command.schedules]
+                inputs = [
+                    await self._encode_schedule_input(each, namespace, each.kind)
+                    for each in command.schedules
+                ]
                 schedules = zip(command.schedules, inputs, strict=True)
                 return replace(
                     command, schedules=tuple([replace(each, input=new) for each, new in schedules])
@@ -206,7 +211,9 @@ class CodecStores:
 
         return tuple(await together(encoded(member) for member in members))
 
-    async def _scheduled(self, schedule: ScheduleSet | TaskSchedule, namespace: str, name: str) -> Payload:
+    async def _encode_schedule_input(
+        self, schedule: ScheduleSet | TaskSchedule, namespace: str, name: str
+    ) -> Payload:
         """Encode the input of a schedule. Large values stay while the schedule or one of its runs is there."""
         carrier: ExecutionId | None = None
         if self.codec.needs_run(schedule.input):
@@ -317,12 +324,14 @@ class CodecStores:
             case ExecutionContext():
                 field = Field("input", reply.kind)
                 if MERGED_TAG in reply.tags:
-                    return replace(reply, input=await self._merged(reply.input, field, reply.results_of))
+                    return replace(
+                        reply, input=await self._decode_merged(reply.input, field, reply.results_of)
+                    )
                 return replace(reply, input=await codec.decode(reply.input, field))
             case ResultCompleted(result=Payload() as result):
                 if reply.attempt_index is None:  # it was put together from results of others
                     return replace(
-                        reply, result=await self._merged(result, Field("result"), reply.results_of)
+                        reply, result=await self._decode_merged(result, Field("result"), reply.results_of)
                     )
                 field = Field("result", of=reply.execution_id)
                 return replace(reply, result=await codec.decode(result, field))
@@ -344,7 +353,7 @@ class CodecStores:
                 pass
         return reply if codec.keys is None else with_texts(reply, codec.keys)
 
-    async def _merged(
+    async def _decode_merged(
         self, payload: Payload, field: Field, results_of: Sequence[ExecutionId] | None
     ) -> Payload:
         """Decode a value with results of other runs. Those that are not in it yet are decoded when they are read.

@@ -46,8 +46,8 @@ def read(loaded: Loaded, now_ms: int, opened: Opened) -> Decision[LinkAsked]:
     waitpoint = opened_by(loaded, opened)
     if waitpoint is None or _made_by(waitpoint, opened, now_ms) is None:
         return fencing.refuse(InvalidToken())
-    decided = _decided(waitpoint, opened.person)
-    is_open = decided is None and _is_asked(loaded, waitpoint, now_ms)
+    decided = _first_decision(waitpoint, opened.person)
+    is_open = decided is None and _awaits_answer(loaded, waitpoint, now_ms)
     about = loaded.documents.get((DocumentKind.ABOUT, waitpoint.waitpoint_id)) if is_open else None
     return Decision(
         reply=LinkAsked(
@@ -74,10 +74,10 @@ def use(
     via = _made_by(waitpoint, opened, now_ms) if waitpoint is not None else None
     if waitpoint is None or via is None:
         return fencing.refuse(InvalidToken())
-    decided = _decided(waitpoint, opened.person)
+    decided = _first_decision(waitpoint, opened.person)
     if decided is not None:
         return Decision(reply=SignalDuplicate(signal_id=decided.signal_id))
-    if not _is_asked(loaded, waitpoint, now_ms):
+    if not _awaits_answer(loaded, waitpoint, now_ms):
         return fencing.refuse(WaitpointClosed())
     decision = SignalDecide(
         execution_id=opened.execution_id,
@@ -103,7 +103,7 @@ def _made_by(waitpoint: WaitpointRecord, opened: Opened, now_ms: int) -> str | N
     return f"{BY_LINK} by {known.made_by}" if known.made_by else BY_LINK
 
 
-def _decided(waitpoint: WaitpointRecord, person: str) -> Accepted | None:
+def _first_decision(waitpoint: WaitpointRecord, person: str) -> Accepted | None:
     """Return the first decision of a person at a waitpoint."""
     return next(
         (
@@ -115,6 +115,6 @@ def _decided(waitpoint: WaitpointRecord, person: str) -> Accepted | None:
     )
 
 
-def _is_asked(loaded: Loaded, waitpoint: WaitpointRecord, now_ms: int) -> bool:
+def _awaits_answer(loaded: Loaded, waitpoint: WaitpointRecord, now_ms: int) -> bool:
     """Say whether an answer still matters: a wait that is over is a finished step of the same name."""
     return waitpoint.is_open(loaded, now_ms) and (DocumentKind.STEP, waitpoint.key) not in loaded.documents

@@ -65,7 +65,7 @@ def call(view: View, command: FlowCall, child_id: ExecutionId, parts: Sequence[P
         name=command.name, wakes=waitpoint, outlives=command.outlives, asked=digest_of(command.members)
     )
     judge(view, child)
-    return _called(view, command, waitpoint, child)
+    return _settle_and_reply(view, command, waitpoint, child)
 
 
 def child_id_of(command: FlowCall, caller: Loaded) -> ExecutionId:
@@ -117,14 +117,14 @@ def _called_before(view: View, command: FlowCall, waitpoint: str, child: Subject
         if child.is_ended and not child.has_succeeded:
             reopen(view, child, is_deep=is_flow(child))
         child.relate(wakes=waitpoint)
-    return _called(view, command, waitpoint, child)
+    return _settle_and_reply(view, command, waitpoint, child)
 
 
 def _is_changed(command: FlowCall, child: Subject) -> bool:
     return child.relations.asked not in ("", digest_of(command.members))
 
 
-def _called(view: View, command: FlowCall, waitpoint: str, child: Subject) -> FlowCalled:
+def _settle_and_reply(view: View, command: FlowCall, waitpoint: str, child: Subject) -> FlowCalled:
     settle(view, [child.id])
     return FlowCalled(
         child_id=child.id,

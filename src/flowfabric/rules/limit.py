@@ -170,7 +170,7 @@ def room(limit: Limit, standing: Standing, now_ms: int) -> Room:
         until.append(next_reset_ms(limit, standing))
     known = [each for each in until if each is not None]
     spendable: Amounts = {}
-    asks = limit.on_hard_limit == "ask" and not _has_asked(limit, standing)
+    asks = limit.on_hard_limit == "ask" and not _has_open_question(limit, standing)
     if asks or limit.on_hard_limit == "fail":
         spendable = {each: most - standing.used.get(each, 0) for each, most in limit.hard.items()}
     return Room(max(0, min(slots)) if slots else None, free, max(known) if known else None, spendable, asks)
@@ -181,7 +181,7 @@ def asks_for(limit: Limit, standing: Standing, dimension: str) -> str:
     return f"{dimension} {limit.hard[dimension]} {standing.period_began_ms}"
 
 
-def _has_asked(limit: Limit, standing: Standing) -> bool:
+def _has_open_question(limit: Limit, standing: Standing) -> bool:
     return standing.asked_for in (asks_for(limit, standing, dimension) for dimension in limit.hard)
 
 

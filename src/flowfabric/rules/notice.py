@@ -1,4 +1,4 @@
-"""What somebody should be told of: work that is stuck, fails more than usual, or waits for people for long."""
+"""Rules of notices: runs that are stuck, fail more than usual, or wait for people for long."""
 
 from __future__ import annotations
 

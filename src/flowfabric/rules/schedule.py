@@ -202,7 +202,7 @@ def _go_on(view: View, carrier: Subject, plan: Plan) -> Held | None:
     if at_ms is None:
         return None
     carrier.set(settle_at_ms=view.now_ms + limits.SCHEDULE_STARTED_WITHIN_MS)
-    return _held(view, carrier, plan, at_ms, str(at_ms))
+    return _prepare_run(view, carrier, plan, at_ms, str(at_ms))
 
 
 def _take_in(view: View, carrier: Subject, plan: Plan, catch_up: CatchUp | None = None) -> Plan:
@@ -213,7 +213,7 @@ def _take_in(view: View, carrier: Subject, plan: Plan, catch_up: CatchUp | None 
     return taken
 
 
-def _held(view: View, carrier: Subject, plan: Plan, at_ms: int, key: str, actor: str = "") -> Held:
+def _prepare_run(view: View, carrier: Subject, plan: Plan, at_ms: int, key: str, actor: str = "") -> Held:
     says = plan.says
     at = datetime.fromtimestamp(at_ms / 1_000, time_zone(says.timezone))
     create = ExecutionCreate(
@@ -322,7 +322,7 @@ def plan_trigger(view: View, execution_id: ExecutionId, command: ScheduleTrigger
     Refuses: `schedule_not_found`, `schedule_busy`.
     """
     carrier, plan = _the(view, execution_id)
-    held = _held(view, carrier, plan, view.now_ms, f"trigger {key}", command.actor)
+    held = _prepare_run(view, carrier, plan, view.now_ms, f"trigger {key}", command.actor)
     known = _run_of(view, held)
     if known is not None and known.is_ended and known.relations.schedule is None:
         raise ScheduleBusy("another run was faster: try again")  # it is about to be removed

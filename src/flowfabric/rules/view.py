@@ -183,11 +183,11 @@ class Subject:
 class View:
     """The executions of one decision."""
 
-    def __init__(self, loaded: Loaded, now_ms: int, asked: Asked, most: int) -> None:
+    def __init__(self, loaded: Loaded, now_ms: int, requests: LoadRequests, most: int) -> None:
         self.now_ms: Final = now_ms
         self.first: Final = loaded.definition.execution_id
         self._found: Final = {self.first: loaded, **loaded.others}
-        self._asked: Final = asked
+        self._requests: Final = requests
         self._most: Final = most
         self._seen: Final[dict[ExecutionId, Subject | None]] = {}
 
@@ -217,29 +217,30 @@ class View:
 
     def has(self, executions: Iterable[ExecutionId]) -> bool:
         """Say whether all of these have been loaded."""
-        return all(each in self._asked.executions or each in self._found for each in executions)
+        return all(each in self._requests.executions or each in self._found for each in executions)
 
     def look(self, executions: Iterable[ExecutionId], wants: Collection[Wanted] = ()) -> None:
         """Have runs loaded together that are needed next, with these documents."""
-        asked, found = self._asked, self._found
+        requests, found = self._requests, self._found
         missing = [
             each
             for each in executions
-            if (each not in found and each not in asked.executions) or (wants and asked.lacks(each, wants))
+            if (each not in found and each not in requests.executions)
+            or (wants and requests.lacks(each, wants))
         ]
         if missing:
             raise Unseen(missing, wants)
 
     def document(self, subject: Subject, key: DocumentKey) -> bytes | None:
         """Read a document beside an execution."""
-        if key not in subject.documents and self._asked.lacks(subject.id, (key,)):
+        if key not in subject.documents and self._requests.lacks(subject.id, (key,)):
             # If a second run needs the same document, the others probably do, too.
-            raise Unseen(() if key in self._asked.wants else (subject.id,), (key,))
+            raise Unseen(() if key in self._requests.wants else (subject.id,), (key,))
         return subject.documents.get(key)
 
     def need(self, *wants: Wanted) -> None:
         """Have documents loaded beside each execution."""
-        if any(self._asked.lacks(each, wants) for each in self._found):
+        if any(self._requests.lacks(each, wants) for each in self._found):
             raise Unseen(wants=wants)
 
     @property
@@ -287,7 +288,7 @@ def _pieces(start: int, stop: int) -> list[tuple[int, int, int]]:
     ]
 
 
-class Asked(msgspec.Struct):
+class LoadRequests(msgspec.Struct):
     """The runs and documents that a decision has requested so far."""
 
     executions: set[ExecutionId]
@@ -327,16 +328,16 @@ def together(
 
     The rule returns its answer or raises its refusal, which writes nothing.
     """
-    asked = Asked(set(executions), set(wants))
+    requests = LoadRequests(set(executions), set(wants))
 
     def decide(loaded: Loaded, now_ms: int) -> Decision[Any]:
-        view = View(loaded, now_ms, asked, most)
+        view = View(loaded, now_ms, requests, most)
         try:
             reply = rule(view)
             # Finding the next instant to settle may need more documents, too.
-            changed = {each.id: _written(view, each, wakes_at) for each in view.subjects if each.is_changed}
+            changed = {each.id: _writes_of(view, each, wakes_at) for each in view.subjects if each.is_changed}
         except Unseen as unseen:
-            asked.add(unseen, view.first)
+            requests.add(unseen, view.first)
             return Decision(more=unseen.executions, more_wants=unseen.wants)
         except Decided as decided:
             return decided.decision
@@ -348,7 +349,7 @@ def together(
     return decide
 
 
-def _written(view: View, subject: Subject, wakes_at: WakesAt) -> Decision[Any]:
+def _writes_of(view: View, subject: Subject, wakes_at: WakesAt) -> Decision[Any]:
     """Return the writes for one run that has changed."""
     is_related = subject.relations is not subject.were
     if is_related:

@@ -1,4 +1,4 @@
-"""Who is let in, and what for.
+"""Authentication and authorization of requests.
 
 A token may have a name and scopes: `alice:read+operate:<secret>`. Whoever sends it can do what those scopes allow, and
 what is stored about who did something says `alice`, whatever the request says.
@@ -45,7 +45,7 @@ WAITING_MAX: Final = 256
 
 
 class Access(msgspec.Struct, frozen=True, kw_only=True):
-    """What somebody may do here."""
+    """The rights of a token or session."""
 
     name: str
     """Empty without tokens, or for one without a name."""
@@ -59,7 +59,7 @@ class Access(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Caller(msgspec.Struct, frozen=True):
-    """Who sends a request."""
+    """The sender of a request."""
 
     name: str = ""
     """Empty: whoever has a token without a name, or there are no tokens."""

@@ -31,7 +31,7 @@ NO_STORE: Final = (b"cache-control", b"no-store")
 _REVALIDATE: Final = (b"cache-control", b"no-cache")
 _CLOSING: Final = (PayloadTooLarge, HeadersTooLarge, RequestTimeout)
 SIZE_MIN: Final = 1_400
-"""What fits into one packet arrives no sooner when it is smaller."""
+"""Smaller bodies fit into one packet, and arrive no sooner when they are compressed."""
 APART_BYTES: Final = 64 * 1024
 """Larger answers are compressed in a thread."""
 QUICK: Final = 1

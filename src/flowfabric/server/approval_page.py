@@ -49,7 +49,7 @@ async def answer(
     try:
         if scope["method"] != "POST":
             code = dict(query_of(scope)).get("code", "")
-            return page(*_asked(code, await stores.suspension.read_link(LinkRead(code=code))))
+            return page(*_question_page(code, await stores.suspension.read_link(LinkRead(code=code))))
         fields = _fields(await body_of(headers, receive, limits.BODY_CONTROL_MAX, "/approve", kind=FORM_BODY))
         code = fields.get("code", "")
         try:
@@ -84,7 +84,7 @@ def _decision(code: str, fields: dict[str, str]) -> LinkUse:
 # What is shown ----------------------------------------------------------------------------------------------------
 
 
-def _asked(code: str, asked: LinkAsked) -> tuple[str, str]:
+def _question_page(code: str, asked: LinkAsked) -> tuple[str, str]:
     """Return the title, and the content in HTML, for what a link asks."""
     person, task, key = inline(asked.person), f"<b>{inline(asked.kind)}</b>", f"<b>{inline(asked.key)}</b>"
     if asked.decision:

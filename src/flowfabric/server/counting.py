@@ -19,7 +19,7 @@ from flowfabric.telemetry import metrics
 Call = Callable[[Any], Coroutine[Any, Any, Any]]
 UNKNOWN_LANE: Final = "unknown"
 POOLS: Final = ("connections", "waits", "stream_ops")
-"""What may be full in a server; anything else is the store's."""
+"""The server's own pools; any other is the store's."""
 STORE: Final = "store"
 
 

@@ -50,7 +50,7 @@ GONE: Final = "the receiver wants no more notices: it answered 410"
 
 
 class Answer(NamedTuple):
-    """What a receiver said."""
+    """A receiver's response."""
 
     status: int
     retry_after_s: float | None

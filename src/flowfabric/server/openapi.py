@@ -58,7 +58,7 @@ _FROM_THE_START: Final[tuple[type[errors.FlowFabricError], ...]] = (
     errors.MethodNotAllowed,
     errors.ResourceExhausted,
 )
-"""What any request may be answered before it is known what it asks for."""
+"""Refusals that any request may get before its operation is known."""
 TASKS_MAX: Final = 100
 """More are left out: the document is for people."""
 
@@ -131,11 +131,11 @@ def _error_table() -> dict[str, Any]:
             "retryable": kind.retryable,
             "message": errors.default_message(kind),
         }
-        for kind in sorted(_published(), key=lambda kind: (kind.http_status, kind.code))
+        for kind in sorted(_wire_errors(), key=lambda kind: (kind.http_status, kind.code))
     }
 
 
-def _published() -> list[type[errors.FlowFabricError]]:
+def _wire_errors() -> list[type[errors.FlowFabricError]]:
     """Return what an answer can carry: not what only a library call can raise."""
     return [
         kind

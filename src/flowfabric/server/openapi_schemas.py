@@ -77,12 +77,12 @@ class Components:
             self._schemas[name] = finished
             if raw == top:
                 renamed = name
-        return {"$ref": PREFIX + renamed} if renamed is not None else _simplified(schema)
+        return {"$ref": PREFIX + renamed} if renamed is not None else _simplify(schema)
 
     def field(self, kind: type[msgspec.Struct], name: str, annotation: Any) -> Schema:
         """Return the schema of one field of a record, for a parameter: never null, described."""
         never_null = typing.Union[members_of(annotation)]  # noqa: UP007 -- the members are known when it runs
-        schema = _refined(annotation, self.schema(never_null))
+        schema = _add_patterns(annotation, self.schema(never_null))
         docs = field_docs(kind).get(name)
         return {**schema, "description": docs} if docs else schema
 
@@ -97,7 +97,7 @@ class Components:
         return dict(sorted(self._schemas.items()))
 
     def _finish(self, name: str, part: Schema) -> Schema:
-        finished: Schema = _simplified({key: value for key, value in part.items() if key != "title"})
+        finished: Schema = _simplify({key: value for key, value in part.items() if key != "title"})
         kind = self._kinds.get(name)
         description = class_doc(kind) if kind is not None else inspect.cleandoc(part.get("description", ""))
         if description:
@@ -115,7 +115,7 @@ class Components:
             schema = properties.get(field.name)
             if schema is None:
                 continue
-            schema = _refined(field.type, schema)
+            schema = _add_patterns(field.type, schema)
             sentences = [docs[field.name]] if field.name in docs else []
             if schema.get("default") and isinstance(schema["default"], dict):
                 # Generators give up on records whose fields are other records by default.
@@ -133,14 +133,14 @@ def _public(name: str) -> str:
     return name
 
 
-def _simplified(value: Any) -> Any:
+def _simplify(value: Any) -> Any:
     """Rename references, write `X or null` as a list of types, leave `default: null` out."""
     if isinstance(value, list):
-        return [_simplified(item) for item in cast("list[Any]", value)]
+        return [_simplify(item) for item in cast("list[Any]", value)]
     if not isinstance(value, dict):
         return value
     schema: Schema = {
-        key: _simplified(item)
+        key: _simplify(item)
         for key, item in cast("Schema", value).items()
         if not (key == "default" and item is None)
     }
@@ -159,7 +159,7 @@ def _simplified(value: Any) -> Any:
     return schema
 
 
-def _refined(annotation: Any, schema: Schema) -> Schema:
+def _add_patterns(annotation: Any, schema: Schema) -> Schema:
     """Add to a schema what its identifiers look like."""
     refined = dict(schema)
     for member in members_of(annotation):
@@ -167,7 +167,7 @@ def _refined(annotation: Any, schema: Schema) -> Schema:
         if pattern is not None:
             refined = {**refined, **pattern, "type": refined.get("type", "string")}
         elif typing.get_origin(member) is tuple:
-            refined["items"] = _refined(typing.get_args(member)[0], refined.get("items", {}))
+            refined["items"] = _add_patterns(typing.get_args(member)[0], refined.get("items", {}))
     return refined
 
 

@@ -54,14 +54,14 @@ class Login(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Person(msgspec.Struct, frozen=True):
-    """Somebody, as the provider says."""
+    """A person as the provider describes them."""
 
     name: str
     groups: tuple[str, ...]
     is_in_too_many: bool
     """Whether the provider leaves their groups out, because they are too many for a token."""
     id_token: str
-    """What the provider said, as it signed it: some take it alone for proof of who logs out."""
+    """The provider's signed token; some providers accept no other proof at a logout."""
 
     def __repr__(self) -> str:
         return f"Person(name={self.name!r}, groups={self.groups!r}, id_token=<hidden>)"
@@ -93,10 +93,10 @@ class Provider:
         Raises: `Unavailable`, `Unauthorized` when the provider is not the one of the settings.
         """
         try:
-            client = await self._described()
+            client = await self._current_client()
             begun = await client.create_authorization_url(self._redirect_uri)
         except _FAILURES as error:
-            raise _failed(error) from error
+            raise _login_error(error) from error
         return begun["url"], Login(begun["state"], begun["nonce"], begun["code_verifier"], page)
 
     async def finish(self, login: Login, code: str) -> Person:
@@ -105,7 +105,7 @@ class Provider:
         Raises: `Unauthorized` for an answer that proves nothing, `Unavailable`.
         """
         try:
-            client = await self._described()
+            client = await self._current_client()
             token = await self._exchange(client, login, code)
             if "id_token" not in token:
                 raise Unauthorized("the login service did not say who you are")
@@ -116,13 +116,13 @@ class Provider:
             claims: Claims = await client.parse_id_token(token, login.nonce, claims_options=expected)
             wanted = (self._setting.name_claim, self._setting.groups_claim)
             if "userinfo_endpoint" in client.server_metadata and None in [
-                _found(claims, name) for name in wanted
+                _claim(claims, name) for name in wanted
             ]:
                 more: Claims = await client.userinfo(token=token)
                 if more.get("sub") == claims["sub"]:
                     claims = {**more, **{name: said for name, said in claims.items() if said is not None}}
         except _FAILURES as error:
-            raise _failed(error) from error
+            raise _login_error(error) from error
         return self._person(claims, token["id_token"])
 
     async def _exchange(self, client: Any, login: Login, code: str) -> Any:
@@ -146,7 +146,7 @@ class Provider:
     async def logout_address(self, id_token: str = "") -> str | None:
         """Return where people log out of the provider itself, if it says so; `id_token` is from their login."""
         try:
-            client = await self._described()
+            client = await self._current_client()
         except _FAILURES:
             return None
         if "end_session_endpoint" not in client.server_metadata:
@@ -154,7 +154,7 @@ class Provider:
         found = await client.create_logout_url(client_id=self._setting.client_id, id_token_hint=id_token)
         return cast("str", found["url"])
 
-    async def _described(self) -> Any:
+    async def _current_client(self) -> Any:
         """Return the client, once the provider has said how to use it. Many who wait ask but once."""
         async with self._reading:
             if self._problem is not None and self._clock() - self._problem[0] < QUIET_S:
@@ -194,7 +194,7 @@ class Provider:
         return client
 
     def _person(self, claims: Claims, id_token: str) -> Person:
-        name = _found(claims, self._setting.name_claim)
+        name = _claim(claims, self._setting.name_claim)
         if not isinstance(name, str) or not name.strip():
             name = claims["sub"]
         try:
@@ -203,7 +203,7 @@ class Provider:
             raise Unauthorized(
                 f"the login service gives you a name that cannot be used: {error.message}"
             ) from error
-        groups = _found(claims, self._setting.groups_claim)
+        groups = _claim(claims, self._setting.groups_claim)
         listed = cast("list[Any]", groups) if isinstance(groups, list) else [groups]
         is_in_too_many = groups is None and _is_left_out(claims, self._setting.groups_claim)
         if is_in_too_many:
@@ -227,10 +227,10 @@ _FAILURES: Final = (
     KeyError,
     TypeError,
 )
-"""What an answer that is missing, malformed or wrong comes to."""
+"""The exceptions of a missing, malformed or wrong answer."""
 
 
-def _failed(error: Exception) -> Unauthorized | Unavailable:
+def _login_error(error: Exception) -> Unauthorized | Unavailable:
     """Log why a login failed, for whoever looks after the server; the person is told what helps."""
     _LOG.warning("login_failed", error=type(error).__name__, reason=ids.clip(str(error), 500))
     if isinstance(error, httpx2.HTTPError):
@@ -259,7 +259,7 @@ def _is_left_out(claims: Claims, name: str) -> bool:
     return name in names or (name == "groups" and str(claims.get("hasgroups")).lower() == "true")
 
 
-def _found(claims: Claims, name: str) -> Any:
+def _claim(claims: Claims, name: str) -> Any:
     """Return a claim, by its name or by the way to it, such as `realm_access.roles`."""
     if name == "email" and str(claims.get("email_verified")).lower() != "true":
         return None

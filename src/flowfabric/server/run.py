@@ -275,7 +275,7 @@ async def listening(
         await notices.stop()
         for one in servers:
             one.stop()
-        await _ended(tasks)
+        await _wait_stopped(tasks)
         await application.audit.close()
         bound.close()
 
@@ -290,7 +290,7 @@ def _serve_metrics(settings: ServerSettings, application: Application) -> tuple[
     return server, asyncio.create_task(server.serve(sockets=[bound]), name="flowfabric-metrics")
 
 
-async def _ended(tasks: list[asyncio.Task[None]]) -> None:
+async def _wait_stopped(tasks: list[asyncio.Task[None]]) -> None:
     """Wait until the servers have stopped, within the grace."""
     loop = asyncio.get_running_loop()
     started = loop.time()
@@ -360,7 +360,7 @@ async def _answer_without(
         return not serving.done()
     finally:
         server.stop()
-        await _ended([serving])
+        await _wait_stopped([serving])
 
 
 async def serve(settings: ServerSettings, on_ready: Callable[[str], Awaitable[None]] | None = None) -> None:

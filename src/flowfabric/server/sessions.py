@@ -26,12 +26,12 @@ from flowfabric.server.tokens import Group
 COOKIE_BYTES_MAX: Final = 4_096
 """Browsers drop a cookie whose name and value are longer."""
 _TEXT: Final = re.compile(r"[A-Za-z0-9._-]+")
-"""What a signed token is made of."""
+"""The characters of a signed token."""
 T = TypeVar("T")
 
 
 class Session(msgspec.Struct, frozen=True, array_like=True):
-    """Somebody who logged in."""
+    """The session of a person who logged in."""
 
     name: str
     """As the provider verified it."""

@@ -52,8 +52,8 @@ class SignOn:
         self._provider: Final = provider.Provider(setting, f"{home}sso/callback")
         self._login_kind: Final = provider.Login
         self._login: Final = self.sessions.cookie("login", "Lax")
-        self._told: Final = self.sessions.cookie("told", "Strict", "sso/logout")
-        """What the provider said at the login; it may ask for it at the end."""
+        self._id_token: Final = self.sessions.cookie("told", "Strict", "sso/logout")
+        """The provider's ID token; it may require it at the logout."""
 
     async def answer(self, scope: Scope, headers: Headers, note: Note) -> Answer:
         """Answer one of the addresses."""
@@ -68,7 +68,7 @@ class SignOn:
                     self.sessions.check_page(headers)
                     return Answer(200, b"{}", (JSON, *HEADERS, self.sessions.end()))
                 case _:
-                    return await self._left(headers)
+                    return await self._logout_page(headers)
         except FlowFabricError as error:
             counting.refused(error)
             return _problem(error)
@@ -101,21 +101,21 @@ class SignOn:
         return _redirect(
             self._home + login.page,
             self.sessions.begin(person.name, group),
-            self._told.set_text(person.id_token, self._setting.session_s),
+            self._id_token.set_text(person.id_token, self._setting.session_s),
             self._login.clear(),
         )
 
-    async def _left(self, headers: Headers) -> Answer:
+    async def _logout_page(self, headers: Headers) -> Answer:
         """Say that somebody is logged out, and where they may still be logged in."""
         if self.sessions.find(headers, "GET") is not None:
             return _redirect(self._home)
-        told = self._told.read_text(headers)
+        told = self._id_token.read_text(headers)
         address = await self._provider.logout_address(told)
         host = inline(urlsplit(self._setting.issuer).hostname or "")
         there = f"<p>You may still be logged in at {host}. " if address else ""
         there += f'<a href="{escape(address)}">Log out there, too</a></p>' if address else ""
         # For as long as somebody may look at this page.
-        return page("You are logged out", there + AGAIN, 200, (self._told.set_text(told, LOGIN_S),))
+        return page("You are logged out", there + AGAIN, 200, (self._id_token.set_text(told, LOGIN_S),))
 
 
 def _redirect(address: str, *cookies: tuple[bytes, bytes]) -> Answer:

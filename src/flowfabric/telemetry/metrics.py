@@ -82,10 +82,10 @@ def _series(metric: Any, *labels: object) -> Any:
 
 def lane_label(lane: str) -> str:
     """Return the label of a lane; after many lanes the rest share one."""
-    return _bounded(lane, _lanes, LANES_MAX)
+    return _bound_label(lane, _lanes, LANES_MAX)
 
 
-def _bounded(value: str, known: set[str], most: int) -> str:
+def _bound_label(value: str, known: set[str], most: int) -> str:
     if value in known:
         return value
     if len(known) < most:
@@ -130,7 +130,7 @@ def quota_hit(reason: str) -> None:
 
 def budget_hit(dimension: str) -> None:
     """Count an execution that a budget has kept out, or usage that would have passed a hard limit."""
-    BUDGET_HITS.labels(_bounded(dimension, _dimensions, DIMENSIONS_MAX)).inc()
+    BUDGET_HITS.labels(_bound_label(dimension, _dimensions, DIMENSIONS_MAX)).inc()
 
 
 def limit_missing(concept: str) -> None:

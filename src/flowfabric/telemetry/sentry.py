@@ -27,7 +27,7 @@ _setting_up: Final = Lock()
 
 
 class FailedAttempt(NamedTuple):
-    """What is known of an attempt that failed."""
+    """A failed attempt, as it is reported."""
 
     task: str
     execution_id: str

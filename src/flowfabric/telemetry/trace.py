@@ -63,7 +63,7 @@ def span(
     """
     if not is_on():
         return _OFF
-    return _Opened(name, _KINDS[role], parent, attributes, harmless)
+    return _CurrentSpan(name, _KINDS[role], parent, attributes, harmless)
 
 
 def continued(traceparent: str | None) -> AbstractContextManager[object]:
@@ -105,7 +105,7 @@ def current_traceparent() -> str | None:
     return carrier.get(_FIELD)
 
 
-class _Opened(AbstractContextManager["Span | None"]):
+class _CurrentSpan(AbstractContextManager["Span | None"]):
     """One span while it is the current one."""
 
     def __init__(
