@@ -15,11 +15,8 @@ from flowfabric.contract.attempt import (
     LogLine,
 )
 from flowfabric.contract.documents import DocumentKind
-from flowfabric.contract.projections import attempt_info as info
 from flowfabric.rules import fencing
 from flowfabric.rules.decision import Decision, Loaded, decides
-
-__all__ = ["info", "read_log", "write_log"]
 
 _LINES: Final = msgspec.msgpack.Decoder(tuple[LogLine, ...])
 

@@ -11,14 +11,11 @@ import msgspec
 
 from flowfabric.contract import limits
 from flowfabric.contract.creating import (
-    clamp_priority,
     deadline_ms,
     define,
     digest,
     lane_of,
-    place,
     priority_of,
-    route_of,
 )
 from flowfabric.contract.errors import IdempotencyConflict, LaneNotAccepting, Refused
 from flowfabric.contract.execution import (
@@ -45,21 +42,6 @@ from flowfabric.rules.decision import Decision
 
 KEY_HELD_MS: Final = limits.TIMESTAMP_MAX_MS
 """Stored as the end of an idempotency key's window when that has passed and the execution goes on."""
-
-__all__ = [
-    "KEY_HELD_MS",
-    "Creation",
-    "clamp_priority",
-    "create",
-    "deadline_ms",
-    "digest",
-    "duplicate",
-    "duplicate_of",
-    "is_key_taken",
-    "lane_of",
-    "place",
-    "route_of",
-]
 
 
 class Creation(msgspec.Struct, frozen=True, kw_only=True):

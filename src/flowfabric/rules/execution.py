@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from flowfabric.contract import ids, limits
 from flowfabric.contract.attempt import Failure
+from flowfabric.contract.creating import clamp_priority, lane_of, place
 from flowfabric.contract.errors import (
     ExecutionNotEligible,
     ExecutionNotTerminal,
@@ -47,9 +48,9 @@ from flowfabric.contract.execution import (
     ExecutionUnblock,
     RetryScheduled,
 )
-from flowfabric.contract.indexing import due, index_entries, is_ready
+from flowfabric.contract.indexing import index_entries, is_ready
 from flowfabric.contract.lease import LeaseEvent
-from flowfabric.contract.projections import context, info, result, snapshot, waiting
+from flowfabric.contract.projections import info
 from flowfabric.contract.repetition import actor_of
 from flowfabric.contract.states import (
     BLOCKED,
@@ -67,19 +68,7 @@ from flowfabric.contract.states import (
     TerminalOutcome,
 )
 from flowfabric.rules import fencing, transitions
-from flowfabric.rules.creating import (
-    KEY_HELD_MS,
-    Creation,
-    clamp_priority,
-    create,
-    digest,
-    duplicate,
-    duplicate_of,
-    is_key_taken,
-    lane_of,
-    place,
-    route_of,
-)
+from flowfabric.rules.creating import KEY_HELD_MS, create, duplicate, duplicate_of, is_key_taken
 from flowfabric.rules.decision import Decision, Loaded, decides
 from flowfabric.rules.due_between import wakes_at
 from flowfabric.rules.lease_holder import (
@@ -96,21 +85,14 @@ from flowfabric.rules.settling import settle as settle_together
 from flowfabric.rules.step import STEPS_AND_WAITPOINTS, keep_before
 from flowfabric.rules.view import View, together
 
+# Stores take these from here, too.
 __all__ = [
     "KEY_HELD_MS",
-    "Creation",
-    "block",
-    "cancel",
-    "change_priority",
     "complete",
-    "context",
     "create",
     "delay",
-    "digest",
-    "due",
     "duplicate",
     "duplicate_of",
-    "expire",
     "fail",
     "index_entries",
     "info",
@@ -119,18 +101,7 @@ __all__ = [
     "lane_of",
     "place",
     "progress",
-    "promote",
-    "replay",
-    "result",
-    "route_of",
-    "set_deadline",
-    "set_tags",
-    "settle",
-    "snapshot",
-    "trim",
-    "unblock",
     "wait_children",
-    "waiting",
 ]
 
 
