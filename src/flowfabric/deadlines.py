@@ -1,4 +1,4 @@
-"""Deadlines that hold also in a task that was cancelled and cleans up."""
+"""Deadlines and shields that hold also in a task that was cancelled and cleans up."""
 
 from __future__ import annotations
 
@@ -6,6 +6,9 @@ import asyncio
 import sys
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
+from typing import Any, TypeVar
+
+Value = TypeVar("Value")
 
 if sys.version_info >= (3, 11, 3):
     within = asyncio.timeout
@@ -28,6 +31,19 @@ else:
             if limit.expired() and task.cancelling() <= cancellations:
                 raise TimeoutError from error
             raise
+
+
+def shield(work: asyncio.Future[Value]) -> asyncio.Future[Value]:
+    """Return `asyncio.shield(work)`. An error that comes after all waiters were cancelled is dropped, not logged."""
+    if not work.done():
+        work.add_done_callback(drop_error)
+    return asyncio.shield(work)
+
+
+def drop_error(work: asyncio.Future[Any]) -> None:
+    """Keep asyncio from logging the error of a finished future as never retrieved."""
+    if not work.cancelled():
+        work.exception()
 
 
 def take_cancellation() -> None:

@@ -13,6 +13,8 @@ from typing import Any, Final
 
 import msgspec
 
+from flowfabric.deadlines import drop_error
+
 Call = Callable[[Any], Coroutine[Any, Any, Any]]
 
 MINUTE_MS: Final = 60_000
@@ -55,7 +57,7 @@ class Recent:
         is_kept = known.took_s > QUICK_S and age_s < self._kept_s
         if known.reading is None and not (is_kept and age_s < PART_OF_TIME * known.took_s):
             known.reading = asyncio.create_task(self._read(command, known))
-            known.reading.add_done_callback(_heard)
+            known.reading.add_done_callback(drop_error)
         if is_kept or known.reading is None:
             return known.answer
         return await asyncio.shield(known.reading)
@@ -71,9 +73,3 @@ class Recent:
             if known.took_s <= QUICK_S or len(self._known) > KEPT_MAX:
                 self._known.pop(command, None)
         return answer
-
-
-def _heard(reading: asyncio.Task[Any]) -> None:
-    """Look at an error that nobody may be waiting for."""
-    if not reading.cancelled():
-        reading.exception()

@@ -28,6 +28,7 @@ from flowfabric.contract.lane import LaneInfo
 from flowfabric.contract.lease import LeaseClaim, LeaseGrant
 from flowfabric.contract.policies import KindDefaults
 from flowfabric.contract.states import LANE_ACCEPTS_CLAIMS, LaneState
+from flowfabric.deadlines import shield
 
 VERSION_FIELD: Final = "catalog"
 LOOK_AGAIN_S: Final = 5.0
@@ -334,7 +335,7 @@ class Catalog:
             # Callers of one route share the call; it goes on when one of them is cancelled.
             task = self._registering[rid] = asyncio.create_task(self._register(route))
             task.add_done_callback(lambda _: self._registering.pop(rid, None))
-        await asyncio.shield(task)
+        await shield(task)
         return rid
 
     async def _register(self, route: Route) -> None:

@@ -21,6 +21,7 @@ from flowfabric.backends.valkey.wire import Subscriber
 from flowfabric.backends.wakeups import Wakeups, deliver
 from flowfabric.contract.errors import Unavailable
 from flowfabric.contract.ids import ExecutionId, execution_uuid
+from flowfabric.deadlines import shield
 
 T = TypeVar("T")
 
@@ -118,7 +119,7 @@ class _Watch:
         Should the store not confirm that, the waiter looks every few seconds, and learns then that the store is away.
         """
         with contextlib.suppress(Unavailable):
-            await asyncio.shield(self._adding)
+            await shield(self._adding)
 
     async def end(self) -> None:
         """Stop listening."""
