@@ -37,7 +37,7 @@ from flowfabric.contract.signal import SignalStore
 from flowfabric.contract.states import Durability
 from flowfabric.contract.step import StepsStore, StepStore
 from flowfabric.contract.stream import StreamStore
-from flowfabric.contract.suspension import SuspensionStore, WaitpointCreate
+from flowfabric.contract.suspension import Suspend, SuspensionStore, WaitpointCreate
 from flowfabric.contract.worker import WorkerRegister, WorkerStore
 
 
@@ -74,6 +74,7 @@ DISPENSABLE: Final[Mapping[type[msgspec.Struct], tuple[str, ...]]] = {
     ScheduleSet: ("actor", "fairness_key", "weight"),
     ScheduleTrigger: ("actor",),
     StepsStore: ("after",),
+    Suspend: ("calls",),
     WaitpointCreate: ("submitters",),
     WorkerRegister: ("tasks",),
 }
