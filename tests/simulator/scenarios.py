@@ -53,7 +53,10 @@ def draw(seed: str) -> list[Event]:
         (0.3, {"embedded": chance.choice([1, 2, 4])}),
         (0.3, {"on_hard_limit": chance.choice(["fail", "ask"])}),
     ]
-    return events + [{"act": "set_up", **setup} for share, setup in setups if chance.random() < share]
+    events += [{"act": "set_up", **setup} for share, setup in setups if chance.random() < share]
+    if any("versions" in each for each in events):
+        events.append({"act": "fault", "fault": "canary", "t": chance.randrange(10), "seconds": 0, "x": 0})
+    return events
 
 
 def _some(chance: random.Random, names: Iterable[str], share: float) -> list[str]:

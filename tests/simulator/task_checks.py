@@ -14,6 +14,8 @@ from tests.simulator.history import History
 from tests.simulator.outcome import Outcome
 
 HARMLESS_FAULTS = ("lost_wakeups", "wrong_worker_clock")
+DEPLOYS = ("deploy", "canary", "stop_worker", "kill_children", *HARMLESS_FAULTS)
+NEVER = float("inf")
 STEP_ERRORS = {
     "ConnectionError",
     "TimeoutError",
@@ -52,7 +54,7 @@ def check_paid_work(outcome: Outcome, history: History) -> None:
         (note.run, note.name): note
         for note in reversed(history.notes["did"])
         if not note.may_be_cut
-        and note.t < reported.get((note.run, note.epoch), 0) < (note.by.died_at or float("inf"))
+        and note.t < reported.get((note.run, note.epoch), 0) < (note.by.died_at or NEVER)
     }
     for note in history.notes["begin"]:
         was = done.get((note.run, note.name))
@@ -128,7 +130,7 @@ def check_errors(outcome: Outcome, history: History) -> None:
                 history.violate(f"a task gets {type(error).__name__}", (error, note), note.run)
     for run_id, run in outcome.runs.items():
         if run.state == "failed" and run.result.category not in CATEGORIES:
-            is_excused = run.result.category == "not_undone" and _may_not_undo(outcome, history)
+            is_excused = run.result.category == "not_undone" and _may_not_undo(run.result, outcome, history)
             if not is_excused and not outcome.may_be_forgotten(run_id):
                 history.violate(f"a run fails as {run.result.category}", run.result, run_id)
 
@@ -138,10 +140,11 @@ def _leaves(error: BaseException) -> list[BaseException]:
     return [leaf for each in inner for leaf in _leaves(each)] if inner else [error]
 
 
-def _may_not_undo(outcome: Outcome, history: History) -> bool:
-    """Whether code has changed, or an operator has cancelled an undoing."""
+def _may_not_undo(result: Any, outcome: Outcome, history: History) -> bool:
+    """Whether code has changed, an operator has cancelled an undoing, or a task was ended just as it failed."""
     undoings = (run for run in outcome.runs.values() if UNDOES_TAG in run.info.tags)
-    return history.had("deploy", "canary") or any(run.state == "cancelled" for run in undoings)
+    is_unsure = "there may be more to undo, but the task raised" in result.message
+    return is_unsure or history.had("deploy", "canary") or any(run.state == "cancelled" for run in undoings)
 
 
 def check_warnings(outcome: Outcome, history: History) -> None:
@@ -154,28 +157,25 @@ def check_warnings(outcome: Outcome, history: History) -> None:
 
 def check_versions(outcome: Outcome, history: History) -> None:
     """A run stays with its version while a worker of that version lives and claims."""
-    if not _is_pinned(history):
+    if history.requested("worker.mark_dead"):
         return
-    starts = defaultdict(list)
+    well_until = min((each.began for each in history.faults if each.name not in DEPLOYS), default=NEVER)
+    starts, claims = defaultdict(list), defaultdict(list)
     for note in history.notes["start"]:
-        if note.epoch in outcome.leased_at[note.run] and note.t < outcome.leased_at[note.run][note.epoch] + 1:
+        # A task that is replayed to find its undo functions notes a start, too, long after its lease.
+        if note.t < min(well_until, outcome.leased_at[note.run].get(note.epoch, 0) + 1):
             starts[note.run].append(note)
-    claims = defaultdict(list)
     for at, name, command in history.requests:
         if name == "lease.claim":
             claims[command.namespace, command.worker_instance].append(at)
     for run, notes in starts.items():
         for first, second in pairwise(notes):
-            if first.version != second.version and first.epoch < second.epoch and not outcome.was_rerun(run):
-                for (namespace, instance), times in claims.items():
-                    is_of_version = namespace == first.namespace and instance.endswith(f":v-{first.version}")
-                    if is_of_version and times[0] < first.t and times[-1] > second.t + 1:
-                        history.violate("a run leaves its version", (first, second, instance), run)
-
-
-def _is_pinned(history: History) -> bool:
-    deploys = ("deploy", "canary", "stop_worker", "kill_children", *HARMLESS_FAULTS)
-    return all(each.name in deploys for each in history.faults) and not history.requested("worker.mark_dead")
+            has_left = first.version != second.version and first.epoch < second.epoch
+            for (namespace, instance), times in claims.items() if has_left else ():
+                is_of_version = namespace == first.namespace and instance.endswith(f":v-{first.version}")
+                is_alive = times[0] < first.t and times[-1] > second.t + 1
+                if is_of_version and is_alive and not outcome.was_rerun(run):
+                    history.violate("a run leaves its version", (first, second, instance), run)
 
 
 CHECKS = [check for name, check in tuple(globals().items()) if name.startswith("check_")]
