@@ -169,5 +169,5 @@ class Stores(http.HttpStores):
         self._minted = ids.mint_execution_ids(found.partitions, found.in_a_row)
         return found
 
-    def _decoded(self, answer: Any, decode: Any) -> Any:
+    def _decode(self, answer: Any, decode: Any) -> Any:
         return answer.reply
