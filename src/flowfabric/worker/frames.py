@@ -14,6 +14,7 @@ from typing import Final
 from flowfabric.contract import limits
 from flowfabric.contract.backend import Stores
 from flowfabric.contract.errors import FlowFabricError, Misuse, RetentionLimitExceeded, Unavailable
+from flowfabric.contract.lease import Lease
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.states import FrameMode
 from flowfabric.contract.stream import FrameInput, StreamAppend
@@ -32,6 +33,12 @@ QUEUE_BYTES_MAX: Final = 1024 * 1024
 FRAME_ENVELOPE_BYTES: Final = 320
 
 
+def is_durable(lease: Lease) -> bool:
+    """Say whether each frame is acknowledged before its writer goes on."""
+    policy = lease.policy.stream_policy
+    return policy is not None and policy.durability_mode == "durable"
+
+
 class FrameWriter:
     """Writes the frames of one attempt under one lease. Belongs to one event loop."""
 
@@ -41,8 +48,7 @@ class FrameWriter:
         self._held = held
         self._last: int = lease.frame_sequence
         self._acked: int = lease.frame_sequence
-        policy = lease.policy.stream_policy
-        self._durable: bool = policy is not None and policy.durability_mode == "durable"
+        self._durable: bool = is_durable(lease)
         self._queue: deque[FrameInput] = deque()
         self._queued_bytes: int = 0
         self._sender: asyncio.Task[None] | None = None
@@ -50,6 +56,12 @@ class FrameWriter:
         self._progressed: asyncio.Event = asyncio.Event()
         self._error: FlowFabricError | None = None
         self._closed: bool = False
+
+    @property
+    def may_block(self) -> bool:
+        """Whether the next write may wait: in durable mode, or with a full queue."""
+        has_room = self._queued_bytes < QUEUE_BYTES_MAX - 2 * limits.FRAME_BYTES_MAX
+        return self._durable or not has_room or len(self._queue) >= QUEUE_FRAMES_MAX
 
     async def write(
         self,

@@ -4,7 +4,7 @@ The rule:
 
 1. **Events reach the handler in turns.** An event is the end of a step, wait or call, or the expiry of an asyncio timer
    that the handler set beside one. Events that are stored together share a turn. Between two turns the handler runs
-   until it blocks.
+   until it blocks. Its other calls of the context, such as `undo` and `progress`, take no time: events wait for them.
 2. **A decision is stored before its consequences.** A result is stored before the handler gets it. Expired timers,
    caught failures and cancelled steps are stored before the next step, wait or call begins. One exception: a
    handler that does nothing else gets a stored signal or the end of a sleep at once, because a new start would get the

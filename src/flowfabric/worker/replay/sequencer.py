@@ -9,10 +9,10 @@ import asyncio
 import heapq
 from bisect import bisect_right
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Generator
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from itertools import count, takewhile
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from weakref import WeakSet
 
 from flowfabric.contract.step import StepDone, StepInfo
@@ -31,12 +31,16 @@ PATIENCE_MIN_S: Final = 0.01
 PATIENCE_MAX_S: Final = 2.0
 PATIENCE_FACTOR: Final = 3
 """A branch may take this many times as long as before to request a stored event."""
+CALL_ROUNDS_MAX: Final = 20
+"""Instant calls in a row that a turn waits for. A handler may make them until it gets that very turn."""
 BATCH_STEPS_MAX: Final = 1_000
 BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
 
 Turn = tuple[int, ...]
 """Lower turns come first: stored events begin with 0, arrivals with 1."""
 NEW: Final[Turn] = (2,)
+Value = TypeVar("Value")
+_Write = tuple[StepDone | None, "asyncio.Future[None]"]
 
 
 def stored_turn(step: StepInfo) -> Turn:
@@ -84,7 +88,13 @@ class Sequencer:
         """Only the handler's own task has requested events."""
         self._last_was_own: bool = True
         self._overtaken: dict[str | TimerId, str] = {}
-        self._unstored: deque[tuple[StepDone | None, asyncio.Future[None]]] = deque()
+        self._unstored: deque[_Write] = deque()
+        self._notes: deque[_Write] = deque()
+        """Unstored entries that are no events."""
+        self._busy: int = 0
+        """Instant calls that wait for the store."""
+        self._calls: list[asyncio.Future[None]] = []
+        """Their returns in a concurrent handler, in the order of their beginning."""
         self._timers: WeakSet[Timer] = WeakSet()
         self._timer_counts: Counter[str] = Counter()
         self._stored_timers: dict[TimerId, tuple[Turn, str]] = {}
@@ -139,7 +149,7 @@ class Sequencer:
         self._is_sequential = self._is_sequential and is_own
         if turn is NEW:
             return self._is_loaded and not self._is_replaying
-        if not is_own or not self._last_was_own or self._next_waiter() is not None:
+        if not is_own or not self._last_was_own or self._calls or self._next_waiter() is not None:
             return False
         upcoming = iter(self._expected.items())
         first, second = next(upcoming, None), next(upcoming, None)
@@ -171,10 +181,13 @@ class Sequencer:
 
     # New events ---------------------------------------------------------------------------------------------------
 
-    def store(self, step: StepDone | None) -> asyncio.Future[None]:
-        """Store a step, and complete in its turn. None stores only the timers and steps before it."""
+    def store(self, step: StepDone | None, *, is_event: bool = True) -> asyncio.Future[None]:
+        """Store a step, and complete in its turn. None stores only the timers and steps before it.
+
+        An entry that is no event has no turn, so an instant call may wait for it.
+        """
         stored: asyncio.Future[None] = self._run.loop.create_future()
-        self._unstored.append((step, stored))
+        (self._unstored if is_event else self._notes).append((step, stored))
         self._wake()
         return stored
 
@@ -184,6 +197,49 @@ class Sequencer:
         is_single = self._is_sequential or self._run.own_task is None
         is_alone = self._steps.running == 1 and not self.has_timers and not self.expired
         return is_single and is_alone and not self._has_work
+
+    # Instant calls ------------------------------------------------------------------------------------------------
+
+    async def call_instantly(self, call: Awaitable[Value]) -> Value:
+        """Await a call that is no event, so that its duration decides nothing: no turn is given meanwhile.
+
+        Concurrent calls return together and in order once the handler blocks, also at a start where they need no time.
+        """
+        self._is_sequential = self._is_sequential and asyncio.current_task() is self._run.own_task
+        released: asyncio.Future[None] = self._run.loop.create_future()
+        if self._is_sequential:
+            released.cancel()
+        else:
+            self._calls.append(released)
+        self._busy += 1
+        try:
+            value = await call
+        except BaseException:
+            released.cancel()
+            raise
+        finally:
+            self._busy -= 1
+            self._rounds = self._rounds_max
+            self._wake()
+        if not released.done():
+            await released
+        return value
+
+    async def _end_calls(self) -> None:
+        """Let the instant calls return, and the ones that follow on them."""
+        for _ in range(CALL_ROUNDS_MAX):
+            if not self._busy and not self._calls:
+                return
+            while self._busy:
+                await (self._store_notes() if self._notes else self._is_woken_within(None))
+            await self._let_handler_run()
+            if not self._busy:
+                calls, self._calls = self._calls, []
+                _release(calls)
+                await self._let_handler_run()
+
+    async def _store_notes(self) -> None:
+        _release(await self._write(_pop_batch(self._notes)))
 
     # Timers -------------------------------------------------------------------------------------------------------
 
@@ -271,6 +327,10 @@ class Sequencer:
 
     @property
     def _has_work(self) -> bool:
+        return bool(self._notes or self._calls) or self._has_turns
+
+    @property
+    def _has_turns(self) -> bool:
         while self._due and not self._due[0].is_set:
             self._due.popleft()
         return bool(self._unstored or self._due) or self._next_waiter() is not None
@@ -288,7 +348,11 @@ class Sequencer:
                     await asyncio.gather(
                         self.load(), return_exceptions=True
                     )  # the first step raises an error
-                if self._unstored and (self._is_replaying or not self._due):
+                if self._notes:
+                    await self._store_notes()
+                elif not self._has_turns:
+                    await self._end_calls()
+                elif self._unstored and (self._is_replaying or not self._due):
                     await self._store_turn()
                 elif self._is_replaying:
                     await self._replay_turn()
@@ -300,15 +364,16 @@ class Sequencer:
     async def _replay_turn(self) -> None:
         """Release the waiters of the lowest turn, unless something has to come before."""
         await self._let_handler_run()
+        await self._end_calls()
         waiter = self._next_waiter()
-        if self._unstored or not self._has_work:
+        if self._unstored or not self._has_turns:
             return
         if self._holds:
             await self._is_woken_within(None)
             return
         turn = waiter.turn if waiter is not None else NEW
         missing = dict(takewhile(lambda each: each[1].turn <= turn, self._expected.items()))
-        if missing and not self._is_sequential:
+        if missing and not self._is_sequential and not self._calls:
             patience_s = min(PATIENCE_MAX_S, max(each.patience_s for each in missing.values()))
             if await self._is_woken_within(patience_s):
                 return
@@ -341,14 +406,24 @@ class Sequencer:
 
     async def _timer_turn(self) -> None:
         await self._let_handler_run()
+        await self._end_calls()
         if self._due and (timer := self._due.popleft()).is_set:
             self.expired.append(timer)
             timer.fire()
             await self._let_handler_run()
 
     async def _store_turn(self) -> None:
-        """Store the steps that have finished in one call, after the timers that have expired; then release them."""
-        batch = self._pop_batch()
+        """Store the steps that have finished, and release them."""
+        stored = await self._write(_pop_batch(self._unstored))
+        if self._countdown is not None:
+            await self._countdown
+        await self._end_calls()
+        if self._steps.running > len(stored):  # the next turn may follow at once
+            self._let_handler_run()
+        _release(stored)
+
+    async def _write(self, batch: list[_Write]) -> list[asyncio.Future[None]]:
+        """Store entries in one call, after the expired timers. Return their waiters, or pass them the error."""
         steps = [step for step, _ in batch if step is not None]
         if self.expired:
             entry = entry_of(f"{self._run.lease.lease_epoch}.{next(self._tickets)}", self.expired)
@@ -365,27 +440,10 @@ class Sequencer:
                     stored.set_exception(error)
             if not isinstance(error, Exception | asyncio.CancelledError):
                 raise
-            return
+            return []
         finally:
             self.expired.clear()
-        if self._countdown is not None:
-            await self._countdown
-        if self._steps.running > len(batch):  # the next turn may follow at once
-            self._let_handler_run()
-        for _, stored in batch:
-            if not stored.done():
-                stored.set_result(None)
-
-    def _pop_batch(self) -> list[tuple[StepDone | None, asyncio.Future[None]]]:
-        batch: list[tuple[StepDone | None, asyncio.Future[None]]] = []
-        size = 0
-        while self._unstored and len(batch) < BATCH_STEPS_MAX:
-            step = self._unstored[0][0]
-            size += len(step.payload.data) if step is not None else 0
-            if batch and size > BATCH_BYTES_MAX:
-                break
-            batch.append(self._unstored.popleft())
-        return batch
+        return [stored for _, stored in batch]
 
     @property
     def _rounds_max(self) -> int:
@@ -415,3 +473,21 @@ class Sequencer:
         if not woken.done():  # on a busy event loop the handler's I/O may have ended in the same round
             await self._let_handler_run()
         return woken.done()
+
+
+def _pop_batch(writes: deque[_Write]) -> list[_Write]:
+    batch: list[_Write] = []
+    size = 0
+    while writes and len(batch) < BATCH_STEPS_MAX:
+        step = writes[0][0]
+        size += len(step.payload.data) if step is not None else 0
+        if batch and size > BATCH_BYTES_MAX:
+            break
+        batch.append(writes.popleft())
+    return batch
+
+
+def _release(waiters: list[asyncio.Future[None]]) -> None:
+    for waiter in waiters:
+        if not waiter.done():
+            waiter.set_result(None)
