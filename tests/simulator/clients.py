@@ -345,6 +345,7 @@ class NamespaceOperator:
     async def mark_worker_dead(self, chance: random.Random, _: Any) -> None:
         if listed := (await self.stores.worker.list(worker.WorkerList(namespace=self.namespace))).workers:
             instance = chance.choice(listed).worker_instance
+            History.current.note("marks_dead", "", instance=instance)
             await self.stores.worker.mark_dead(
                 worker.WorkerMarkDead(namespace=self.namespace, worker_instance=instance)
             )

@@ -88,8 +88,19 @@ def check_values(outcome: Outcome, history: History) -> None:
         # A failure is final only once the task has gone on; else the next attempt tries again, as after a delay.
         is_again = was.attempt != note.attempt or (was.run, was.start) in delayed
         is_open = "failed" in str(was.value) and is_again
+        if was.value != note.value and was.name.startswith(("race", "within")):
+            is_open = is_open or not _has_gone_on(history, was)
         if was.value != note.value and not is_open and outcome.is_one_story(note.run):
             history.violate(f"a value changes: {note.name.rstrip('m0123456789.')}", (was, note), note.run)
+
+
+def _has_gone_on(history: History, note: Any) -> bool:
+    """Whether a step, call or wait began later under the same lease. Only then is an expired timer stored."""
+    begun = [(each.run, each.epoch, each.t) for each in history.notes["begin"]]
+    for call in history.called("flow.call", "suspension.suspend"):
+        if call.is_ok and not getattr(call.command, "undoes", False):
+            begun.append((call.command.execution_id, call.command.fence.lease_epoch, call.began))
+    return any((run, epoch) == (note.run, note.epoch) and at > note.t for run, epoch, at in begun)
 
 
 def check_sleeps(outcome: Outcome, history: History) -> None:

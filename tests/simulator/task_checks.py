@@ -11,10 +11,12 @@ from flowfabric import PermanentError, StepFailed
 from flowfabric.contract.errors import Refused
 from flowfabric.contract.relations import UNDOES_TAG
 from tests.simulator.history import History
+from tests.simulator.lateness import CLOCK_FAULTS
 from tests.simulator.outcome import Outcome
 
 HARMLESS_FAULTS = ("lost_wakeups", "wrong_worker_clock")
-DEPLOYS = ("deploy", "canary", "stop_worker", "kill_children", *HARMLESS_FAULTS)
+UNPINNING_FAULTS = ("freeze_worker", "cut_worker", "kill_server", "freeze_server", "failover", *CLOCK_FAULTS)
+"""A live worker may seem dead, or a server may stop between a lease and taking it back."""
 NEVER = float("inf")
 STEP_ERRORS = {
     "ConnectionError",
@@ -40,7 +42,7 @@ CATEGORIES = {
 def _is_calm(history: History) -> bool:
     """Whether no fault and no operator has taken a lease away."""
     has_faults = any(fault.name not in HARMLESS_FAULTS for fault in history.faults)
-    return not has_faults and not history.requested("worker.mark_dead", "execution.change_many")
+    return not (has_faults or history.notes["marks_dead"] or history.requested("execution.change_many"))
 
 
 def check_paid_work(outcome: Outcome, history: History) -> None:
@@ -157,9 +159,9 @@ def check_warnings(outcome: Outcome, history: History) -> None:
 
 def check_versions(outcome: Outcome, history: History) -> None:
     """A run stays with its version while a worker of that version lives and claims."""
-    if history.requested("worker.mark_dead"):
+    if history.notes["marks_dead"]:
         return
-    well_until = min((each.began for each in history.faults if each.name not in DEPLOYS), default=NEVER)
+    well_until = min((each.began for each in history.faults if each.name in UNPINNING_FAULTS), default=NEVER)
     starts, claims = defaultdict(list), defaultdict(list)
     for note in history.notes["start"]:
         # A task that is replayed to find its undo functions notes a start, too, long after its lease.
