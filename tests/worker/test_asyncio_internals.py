@@ -1,4 +1,4 @@
-"""The facts that `site_of` reads from asyncio's frames. They hold on CPython 3.11, 3.12, 3.13 and 3.14.
+"""The facts that replay reads from asyncio without an interface. They hold on CPython 3.11, 3.12, 3.13 and 3.14.
 
 On a later Python the first test fails: run the others there, and add the version.
 """
@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from flowfabric.deadlines import within
+from flowfabric.worker.replay.failures import is_retrieved
 from flowfabric.worker.replay.timers import Timer, site_of, timer_behind
 
 CHECKED = {(3, 11), (3, 12), (3, 13), (3, 14)}
@@ -22,6 +23,19 @@ CHECKED = {(3, 11), (3, 12), (3, 13), (3, 14)}
 def test_this_python_was_checked() -> None:
     """A new version of Python is not taken on trust."""
     assert sys.version_info[:2] in CHECKED
+
+
+async def test_a_failure_is_retrieved_when_its_task_was_read() -> None:
+    """Waiting for the task does not read it."""
+
+    async def fail() -> None:
+        raise OSError
+
+    task = asyncio.create_task(fail())
+    await asyncio.wait((task,))
+    assert not is_retrieved(task)
+    task.exception()
+    assert is_retrieved(task)
 
 
 def never() -> asyncio.Future[None]:

@@ -324,6 +324,30 @@ async def test_a_branch_gets_its_former_time_outside_of_steps(ff: Lab) -> None:
     assert (chosen, await log_of(ff, run)) == (3 * [["a", "b"]], [])
 
 
+async def test_a_branch_that_goes_on_beside_an_unread_failure_does_not_answer_it(ff: Lab) -> None:
+    """The task raises a summary of its branches. The next attempt tries the failed step again."""
+
+    async def fail_once() -> str:
+        called["flaky"] += 1
+        if called["flaky"] == 1:
+            raise ConnectionError
+        return "flaky"
+
+    async def body(ctx: Context) -> Any:
+        async def other() -> str:
+            await asyncio.sleep(5)
+            return await ctx.step("later", work, "later", 1)
+
+        branches = [asyncio.create_task(each) for each in (ctx.step("flaky", fail_once), other())]
+        await asyncio.wait(branches)
+        if any(each.exception() for each in branches):
+            raise RuntimeError("some have failed")
+        return [each.result() for each in branches]
+
+    await outcome(await start(ff, body))
+    assert called == {"flaky": 2, "later": 1}
+
+
 async def in_a_block(part: Awaitable[Any]) -> Any:
     async with asyncio.timeout(10):
         return await part

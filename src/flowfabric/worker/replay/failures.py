@@ -80,7 +80,7 @@ class Failures:
             return True
         if failed is not None and not failed.done():
             return False
-        return task is self._run.own_task or task is not self._going_on
+        return task is self._run.own_task or (task is not self._going_on and is_retrieved(failed))
 
     def keep_later(self, error: BaseException, name: str, describe: Callable[[], StepDone]) -> None:
         """Store a failure or a cancel if the handler goes on."""
@@ -114,6 +114,15 @@ class Failures:
         again -= {each.name for each in self._unsaved}
         if again:
             await self._journal.forget(sorted(again))
+
+
+def is_retrieved(task: asyncio.Task[Any] | None) -> bool:
+    """Say whether the outcome of a finished task was read, or is no exception.
+
+    This tells a branch that handles a failure from one that merely runs after it. asyncio keeps the fact only for its
+    warning "exception was never retrieved". Without the attribute a failure counts as handled, so no decision changes.
+    """
+    return not getattr(task, "_log_traceback", False)
 
 
 def _names_behind(error: BaseException, sequencer: Sequencer) -> list[str]:
