@@ -159,7 +159,7 @@ async def asks_later(steps: Steps) -> bool:
 
     run: Any = steps.run
     try:
-        history = await read_history(run.stores, run.lease.execution_id, steps.now_ms())
+        history = await read_history(run.reads, run.lease.execution_id, steps.now_ms())
     except FlowFabricError:  # this worker may not read it
         return False
     played = await asyncio.to_thread(play, history, run.task)

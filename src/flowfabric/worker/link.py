@@ -6,8 +6,7 @@ Commands and replies are those of the contract, so that a handler's context does
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable
-from functools import partial
+from collections.abc import Iterable
 from typing import Any, Final, get_args
 
 import msgspec
@@ -147,19 +146,3 @@ def report_of(ended: End) -> Any:
 
 def _decode(data: bytes, kinds: Iterable[type[msgspec.Struct]], name: str) -> Any:
     return msgspec.msgpack.decode(data, type=next(kind for kind in kinds if kind.__name__ == name))
-
-
-class Remote:
-    """Stores whose every call is made elsewhere: `stores.stream.append(command)`."""
-
-    def __init__(self, call: Callable[[str, Any], Any], concept: str = "", *, url: str = "") -> None:
-        self.url = url
-        self._call = call
-        self._concept = concept
-
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):
-            raise AttributeError(name)
-        if not self._concept:
-            return Remote(self._call, name)
-        return partial(self._call, f"{self._concept}.{name}")

@@ -55,13 +55,13 @@ async def called_by(run: Attempt, ended: ExecutionSnapshot) -> list[Call]:
         default=0,
     )
     has_succeeded = ended.public_state is PublicState.COMPLETED
-    for member in await read_members(run.stores, ended.execution_id):
+    for member in await read_members(run.reads, ended.execution_id):
         info = member.execution
         if member.name == UNDOER:
             if info.execution_id != run.lease.execution_id:
                 undone |= {
                     each.execution.tags.get(UNDOES_TAG, "")
-                    for each in await read_members(run.stores, info.execution_id)
+                    for each in await read_members(run.reads, info.execution_id)
                     if each.execution.public_state is PublicState.COMPLETED
                 }
         elif info.created_at_ms >= kept_ms and not (member.outlives and has_succeeded):
@@ -123,14 +123,14 @@ async def _caller_of(run: Attempt, execution_id: ExecutionId) -> ExecutionId | N
 
 
 async def _info(run: Attempt, execution_id: str) -> ExecutionInfo:
-    return await run.stores.execution.read_info(ExecutionReadInfo(execution_id=ExecutionId(execution_id)))
+    return await run.reads.execution.read_info(ExecutionReadInfo(execution_id=ExecutionId(execution_id)))
 
 
 async def _tasks_in(run: Attempt, member: MemberInfo) -> AsyncGenerator[MemberInfo]:
     """Yield a task, or those of a workflow, that have something to undo."""
     info = member.execution
     if info.lane == FLOW_LANE:
-        for each in await read_members(run.stores, info.execution_id):
+        for each in await read_members(run.reads, info.execution_id):
             async for task in _tasks_in(run, each):
                 yield task
     elif member.can_be_undone and info.public_state in TERMINAL_STATES:
@@ -138,6 +138,6 @@ async def _tasks_in(run: Attempt, member: MemberInfo) -> AsyncGenerator[MemberIn
 
 
 async def _undo_one(run: Attempt, name: str, execution_id: ExecutionId) -> None:
-    ended = await run.stores.execution.describe(ExecutionDescribe(execution_id=execution_id))
+    ended = await run.reads.execution.describe(ExecutionDescribe(execution_id=execution_id))
     member = undoer_of(ended)
     await calls.call(steps_of(run), name, lambda: (member,), RawTask(ended.kind))
