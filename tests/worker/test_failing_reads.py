@@ -34,7 +34,6 @@ async def book(ctx: Context, number: int) -> int:
 
 @app.task
 async def travel(ctx: Context) -> None:
-    await ctx.sleep("a while", "1m")
     first = await ctx.call(book, number=(await ctx.inbox("number").get()).value)
     second, refused = await ctx.map(book, [2, -1], return_exceptions=True)
     raise PermanentError(f"got {first}, {second} and {isinstance(refused, StepFailed)}")

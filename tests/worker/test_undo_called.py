@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
 
 from flowfabric import App, Context, PermanentError
+from flowfabric.contract.execution import ExecutionReadInfo
+from flowfabric.contract.flow import FlowCancel
+from flowfabric.contract.relations import CancellationPolicy
 from flowfabric.contract.states import PublicState
 from flowfabric.testing import Lab
 
@@ -170,3 +174,41 @@ async def test_a_failure_is_listed_and_tried_again(ff: Lab) -> None:
     assert happened == ["book visa", "book hotel"]  # after the flight
     await run.cancel()
     assert undone() == ["release hotel", "release visa", "release flight"]
+
+
+@app.task
+async def slow(ctx: Context) -> None:
+    await both(ctx, "ferry")
+    await ctx.step("crossing", asyncio.sleep, 60)
+
+
+@app.task
+async def crossing(ctx: Context) -> None:
+    await ctx.call(slow)
+
+
+@app.task
+async def stop(ctx: Context, how: str) -> None:
+    """Cancel its own workflow in the middle of `slow`."""
+    await asyncio.sleep(30)  # sleeps: by virtual time
+    flow_id = (
+        await labs[-1].backend.execution.read_info(ExecutionReadInfo(execution_id=ctx.execution_id))
+    ).flow_id
+    await labs[-1].backend.flow.cancel(
+        FlowCancel(flow_id=flow_id, cancellation_policy=CancellationPolicy(how))
+    )
+
+
+labs: list[Lab] = []
+
+
+@pytest.mark.parametrize("policy", ["cancel_all", "cancel_pending", "cancel_flow_only"])
+async def test_a_task_that_may_finish_after_its_caller_is_undone(ff: Lab, policy: str) -> None:
+    """The caller only waits, so it is cancelled at once. Its undoing waits for the task that still runs."""
+    labs.append(ff)
+    flow = app.workflow("trip")
+    flow.add(crossing)
+    flow.add(stop, how=policy)
+    await ff.submit(flow)
+    await ff.advance(hours=1)
+    assert happened == ["book ferry", "release ferry"]

@@ -32,6 +32,8 @@ from flowfabric.worker.steps import steps_of
 from flowfabric.worker.undo import undoer_of
 
 LOOK_AGAIN_S: Final = 2.0
+_TO_UNDO: Final = TERMINAL_STATES | {PublicState.ACTIVE}
+"""A cancelled workflow may let a running task finish after its caller has ended."""
 
 
 class Call(msgspec.Struct, frozen=True):
@@ -79,7 +81,7 @@ async def undo_called(run: Attempt, called: Call, name: str) -> None:
     """Undo the tasks of a call, the last one first, or all at once if none has waited for another."""
     failures: list[HandlerError] = []
     to_undo = [each for each in called.tasks if each.public_state is PublicState.COMPLETED]
-    if len(to_undo) < len(called.tasks):  # the others do so by themselves
+    if len(to_undo) < len(called.tasks):  # the others do so by themselves, or still run
         raise await run.pause_until(LOOK_AGAIN_S)
 
     async def undo(info: ExecutionInfo) -> None:
@@ -133,7 +135,7 @@ async def _tasks_in(run: Attempt, member: MemberInfo) -> AsyncGenerator[MemberIn
         for each in await read_members(run.reads, info.execution_id):
             async for task in _tasks_in(run, each):
                 yield task
-    elif member.can_be_undone and info.public_state in TERMINAL_STATES:
+    elif member.can_be_undone and info.public_state in _TO_UNDO:
         yield member
 
 
