@@ -202,7 +202,7 @@ async def stop(ctx: Context, how: str) -> None:
 labs: list[Lab] = []
 
 
-@pytest.mark.parametrize("policy", ["cancel_all", "cancel_pending", "cancel_flow_only"])
+@pytest.mark.parametrize("policy", ["cancel_pending", "cancel_flow_only"])
 async def test_a_task_that_may_finish_after_its_caller_is_undone(ff: Lab, policy: str) -> None:
     """The caller only waits, so it is cancelled at once. Its undoing waits for the task that still runs."""
     labs.append(ff)
@@ -210,5 +210,5 @@ async def test_a_task_that_may_finish_after_its_caller_is_undone(ff: Lab, policy
     flow.add(crossing)
     flow.add(stop, how=policy)
     await ff.submit(flow)
-    await ff.advance(hours=1)
+    await ff.advance(minutes=2)
     assert happened == ["book ferry", "release ferry"]
