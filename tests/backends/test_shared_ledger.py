@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from flowfabric import backends
 from flowfabric.backends import shared_ledger
 from flowfabric.backends.clock import ManualClock
-from flowfabric.backends.deciding import Asked
+from flowfabric.backends.deciding import DecisionRequest
 from flowfabric.contract.backend import Backend
 from flowfabric.contract.errors import LeaseExpired, StepConflict
 from flowfabric.contract.execution import ExecutionDescribe, ExecutionRecord, ExecutionSetTags, Loaded
@@ -80,7 +80,9 @@ async def test_a_decision_about_several_is_written_whole(crowd: list[Backend]) -
 
     done = await asyncio.gather(
         *(
-            backend.ledger.settle(Asked(subject, None, add, tuple(each for each in ids if each != subject)))
+            backend.ledger.settle(
+                DecisionRequest(subject, None, add, tuple(each for each in ids if each != subject))
+            )
             for backend in crowd
             for subject in ids[:2]
         )
@@ -116,7 +118,7 @@ async def test_a_lease_that_runs_out_before_the_decision_is_written(store: str) 
             return decision
 
         ledger = backend.ledger
-        decision = await ledger.settle(Asked(lease.execution_id, lease.attempt_id, slowly))
+        decision = await ledger.settle(DecisionRequest(lease.execution_id, lease.attempt_id, slowly))
         assert decision.reply == LeaseAlreadyGone(reason="already_expired")
         assert decided == ["LeaseRevokedReply", "LeaseAlreadyGone"]
     finally:

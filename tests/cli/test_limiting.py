@@ -9,7 +9,7 @@ import pytest
 
 from flowfabric.cli.describing import at_limit
 from flowfabric.contract.limit import Held
-from flowfabric.contract.limit_words import told
+from flowfabric.contract.limit_words import describe_hold
 from tests.cli.running import Dev, answer, flowfabric
 
 
@@ -78,5 +78,5 @@ LIMITS = [
 def test_what_helps(fields: dict[str, Any], said: str, helps: str) -> None:
     """Each limit is told in a sentence of its own, with a command that can be run as it is but for the number."""
     held = msgspec.convert({"concept": "quota", "name": "q", **fields}, Held)
-    assert said in told(held)
+    assert said in describe_hold(held)
     assert helps in at_limit(held, " --namespace red")

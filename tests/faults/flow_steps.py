@@ -9,7 +9,7 @@ import asyncio
 from typing import Any
 
 from flowfabric import App, Context, PermanentError, backends
-from flowfabric.backends.deciding import Asked
+from flowfabric.backends.deciding import DecisionRequest
 from flowfabric.client.http import HttpStores
 from flowfabric.contract.payloads import encode_json
 from flowfabric.server.run import running
@@ -47,7 +47,7 @@ async def serve(points: Points, store_url: str, port: int) -> None:
     backend: Any = await backends.connect(store_url, partitions=FEW)
     decide = backend.ledger.settle
 
-    async def settle(asked: Asked) -> Any:
+    async def settle(asked: DecisionRequest) -> Any:
         points.reach("to be decided")
         deciding = asyncio.create_task(decide(asked))
         for _ in range(TURNS_UNTIL_SENT):

@@ -36,7 +36,7 @@ def saved(path: Path, data: bytes) -> Path:
 def test_a_file_is_read_as_it_was_saved(tmp_path: Path, data: bytes) -> None:
     keys = Keys(saved(tmp_path / "keys", data))
     assert keys.of(None).name == "one"
-    assert keys.named("two").derive("x", 8) == Keys(saved(tmp_path / "two", TWO.encode())).of(None).derive(
+    assert keys.find("two").derive("x", 8) == Keys(saved(tmp_path / "two", TWO.encode())).of(None).derive(
         "x", 8
     )
 
@@ -75,7 +75,7 @@ def test_a_new_file_counts_at_once_and_a_broken_one_not(tmp_path: Path) -> None:
     (tmp_path / "next").replace(path)
     assert keys.of("a run").name == "two"
     with pytest.raises(KeyMissing, match="'one', which this program does not have"):
-        keys.named("one")
+        keys.find("one")
 
 
 def test_a_file_counts_once_its_permissions_are_right(tmp_path: Path) -> None:

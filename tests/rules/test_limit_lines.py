@@ -116,7 +116,7 @@ class Town:
         """Have those look who were called together."""
         calls = self.calls.pop(0)
         found = [self._wakes(call) for call in calls]
-        if gone := limit_lines.gone(calls, found):
+        if gone := limit_lines.find_leavers(calls, found):
             self.decide(lambda book: admission.release_called(book, gone))
 
     def _wakes(self, call: limit_lines.Call) -> bool:

@@ -213,7 +213,7 @@ def test_no_operation_takes_the_word_of_a_request(operation: Operation) -> None:
     """Every operation that stores who acts is told by the token."""
     fields = {field.name: "x" for field in msgspec.structs.fields(operation.command) if field.required}
     command = operation.command(**fields | {"actor": "eve"})
-    assert Caller("alice").named(operation, command).actor == "alice"
+    assert Caller("alice").with_actor(operation, command).actor == "alice"
 
 
 async def test_an_entry_may_be_sent_whole(named: Site) -> None:

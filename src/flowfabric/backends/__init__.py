@@ -12,7 +12,7 @@ from typing import Final
 from flowfabric.backends.clock import Clock, ManualClock, SystemClock
 from flowfabric.backends.forked import keep_from_forks
 from flowfabric.backends.inside import Inside
-from flowfabric.backends.migrations import Kept, MigrationReport
+from flowfabric.backends.migrations import EarlierStore, MigrationReport
 from flowfabric.backends.urls import POSTGRES, SCHEMES, VALKEY, kind_of, public_url
 from flowfabric.contract import limits
 from flowfabric.contract.backend import Backend, BackupReport, CopyReport
@@ -165,7 +165,7 @@ async def is_older(url: str) -> bool:
     return await look_at_older(url) is not None
 
 
-async def look_at_older(url: str) -> Kept | None:
+async def look_at_older(url: str) -> EarlierStore | None:
     """Describe a store of an earlier version, which opening would upgrade; else None. Nothing is written.
 
     Raises: Misuse, Corrupt, Unavailable.

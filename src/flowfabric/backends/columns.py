@@ -18,13 +18,13 @@ from flowfabric.contract.payloads import Payload
 from flowfabric.contract.states import AttemptRecordState, AttemptType, StreamClosedReason
 
 
-class Named(Protocol):
+class NamedRow(Protocol):
     """A row whose columns are read by name."""
 
     def __getitem__(self, name: str, /) -> Any: ...
 
 
-def record_of(row: Named, attempt_failure: Failure | None, **nested: Any) -> ExecutionRecord:
+def record_of(row: NamedRow, attempt_failure: Failure | None, **nested: Any) -> ExecutionRecord:
     """Build a record; `nested` are the fields that the store has decoded itself.
 
     Missing values of a damaged record become 0, so that fsck can report the damage.
@@ -76,7 +76,7 @@ def record_of(row: Named, attempt_failure: Failure | None, **nested: Any) -> Exe
     )
 
 
-def attempt_of(row: Named, failure: Failure | None) -> AttemptRecord:
+def attempt_of(row: NamedRow, failure: Failure | None) -> AttemptRecord:
     """Build a superseded attempt, or the latest one from the columns of its run."""
     reason = row["stream_closed_reason"]
     return AttemptRecord(
@@ -99,7 +99,7 @@ def attempt_of(row: Named, failure: Failure | None) -> AttemptRecord:
 
 def lease_of(
     execution_id: ExecutionId,
-    row: Named,
+    row: NamedRow,
     document: bytes,
     tags: dict[str, str],
     payload: Payload,
@@ -143,7 +143,7 @@ def lease_of(
     )
 
 
-def lost_lease_of(execution_id: ExecutionId, namespace: str, row: Named) -> ExpiredLease:
+def lost_lease_of(execution_id: ExecutionId, namespace: str, row: NamedRow) -> ExpiredLease:
     """Build an entry of the list of lost leases."""
     return ExpiredLease(
         execution_id=execution_id,

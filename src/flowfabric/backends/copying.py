@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
 import msgspec
 from msgspec.structs import replace
 
-from flowfabric.backends.deciding import Asked, Decided
+from flowfabric.backends.deciding import Decider, DecisionRequest
 from flowfabric.backends.pending_changes import HOLDS_MS
 from flowfabric.backends.reading.attempt import Load as LoadAttempts
 from flowfabric.backends.reading.execution import Executions
@@ -122,7 +122,7 @@ class Loads(NamedTuple):
 class Side(NamedTuple):
     """One of the two stores."""
 
-    decided: Decided
+    decided: Decider
     shelves: Shelves
     loads: Loads
     receiver: Receiver
@@ -138,7 +138,9 @@ class Side(NamedTuple):
 
     async def load_superseded(self, run: ExecutionId, attempt_id: AttemptId) -> AttemptRecord | None:
         """Return a superseded attempt with what it remembers of its reports."""
-        decision: Decision[Loaded] = await self.decided.ledger.settle(Asked(run, attempt_id, _read_only))
+        decision: Decision[Loaded] = await self.decided.ledger.settle(
+            DecisionRequest(run, attempt_id, _read_only)
+        )
         return decision.reply.former if decision.reply is not None else None
 
     async def write(self, run: ExecutionId, decision: Decision[Any]) -> None:
@@ -151,7 +153,7 @@ class Side(NamedTuple):
 
     async def _settle(self, run: ExecutionId, rule: Rule, wants: tuple[Wanted, ...]) -> Any:
         """Apply a rule without its follow-ups: those have been copied, or will be."""
-        return (await self.decided.ledger.settle(Asked(run, None, rule, (), wants))).reply
+        return (await self.decided.ledger.settle(DecisionRequest(run, None, rule, (), wants))).reply
 
 
 def key_until_ms(definition: ExecutionDefinition) -> int:

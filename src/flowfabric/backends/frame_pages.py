@@ -127,7 +127,7 @@ class Pages:
         """Bytes of payloads that still fit."""
         return PAGE_BYTES_MAX - self._bytes
 
-    def wanted(self, attempt_index: int) -> Slice:
+    def select_frames(self, attempt_index: int) -> Slice:
         """Return which frames of an attempt go on the page."""
         last, until = self.last, self.span.until
         return Slice(
@@ -142,7 +142,7 @@ class Pages:
 
         `stream` must not be older than the frames, or what was removed meanwhile would go unsaid.
         """
-        after = self.wanted(attempt_index).after
+        after = self.select_frames(attempt_index).after
         self.trimmed |= after < (stream.trimmed_ms, stream.trimmed_seq) and stream.trimmed_ms > 0
         is_empty = True
         for frame in frames:

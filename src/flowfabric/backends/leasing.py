@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-from flowfabric.backends.deciding import Asked, Decided
+from flowfabric.backends.deciding import Decider, DecisionRequest
 from flowfabric.contract import ids
 from flowfabric.contract.errors import ExecutionNotFound, OutcomeUnknown, ResourceExhausted, Unavailable
 from flowfabric.contract.execution import ExecutionContext, ExecutionReadContext, ExecutionReadInfo, Loaded
@@ -33,7 +33,7 @@ class Leasing:
 
     def __init__(
         self,
-        decided: Decided,
+        decided: Decider,
         *,
         read_lane: Callable[[ExecutionId, Lane], Awaitable[LaneState]],
         load_stream: Callable[[ExecutionId, int], Awaitable[StreamRecord | None]],
@@ -97,7 +97,7 @@ class Leasing:
             return rules.mark_dead(loaded, now_ms, command.reason)
 
         try:
-            decision = await self._decided.ledger.settle(Asked(execution_id, None, expire))
+            decision = await self._decided.ledger.settle(DecisionRequest(execution_id, None, expire))
         except ExecutionNotFound:
             return False
         return decision.record is not None

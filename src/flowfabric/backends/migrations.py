@@ -30,7 +30,7 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True):
     text: str
 
 
-class Kept(msgspec.Struct, frozen=True, kw_only=True):
+class EarlierStore(msgspec.Struct, frozen=True, kw_only=True):
     """A store of an earlier version, as it is."""
 
     format: int
@@ -48,7 +48,7 @@ class Kept(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MigrationReport(msgspec.Struct, frozen=True, kw_only=True):
-    """What bringing a store up to date did, or would do."""
+    """The result of a migration, or of a dry run."""
 
     store: str
     """Its URL, without credentials."""
@@ -64,8 +64,8 @@ class MigrationReport(msgspec.Struct, frozen=True, kw_only=True):
     """Roles that may use the store from now on."""
     when_opened: bool = False
     """Servers and workers bring a store of this kind up to date as well, whatever their role."""
-    was: Kept | None = None
-    """What an earlier version had left; None: there was nothing to migrate."""
+    was: EarlierStore | None = None
+    """The store as an earlier version had left it; None: there was nothing to migrate."""
     took_ms: int | None = None
     """How long it took."""
     backup: str | None = None

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from flowfabric.backends.deciding import Asked
+from flowfabric.backends.deciding import DecisionRequest
 from flowfabric.contract.attempt import AttemptRecord
 from flowfabric.contract.documents import DocumentKey, Wanted
 from flowfabric.contract.errors import ExecutionNotFound
@@ -25,7 +25,7 @@ HOLDS_MS = 5_000
 """How old the time of a decision may be when it is written."""
 
 
-class Found(msgspec.Struct, frozen=True, kw_only=True):
+class LoadedRuns(msgspec.Struct, frozen=True, kw_only=True):
     """Executions as they were read together."""
 
     now_ms: int
@@ -37,10 +37,10 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
     formers: Mapping[AttemptId, AttemptRecord] = {}
     """Superseded attempts that were requested."""
 
-    def updated(self, execution_ids: Collection[ExecutionId], later: Found) -> Found:
+    def merge_load(self, execution_ids: Collection[ExecutionId], later: LoadedRuns) -> LoadedRuns:
         """Return these runs as a later load has found them, and the others as they were."""
         kept = {each: loaded for each, loaded in self.loaded.items() if each not in execution_ids}
-        return Found(
+        return LoadedRuns(
             now_ms=max(self.now_ms, later.now_ms),
             loaded={**kept, **later.loaded},
             versions={**self.versions, **later.versions},
@@ -65,7 +65,7 @@ class Change(msgspec.Struct, kw_only=True):
     """Documents to write."""
 
 
-class Committed(msgspec.Struct, frozen=True):
+class CommitResult(msgspec.Struct, frozen=True):
     """The outcome of a commit."""
 
     is_done: bool
@@ -76,7 +76,7 @@ class Committed(msgspec.Struct, frozen=True):
 class Draft:
     """Decisions about loaded runs, not written yet."""
 
-    def __init__(self, found: Found, *, is_shared: bool = True) -> None:
+    def __init__(self, found: LoadedRuns, *, is_shared: bool = True) -> None:
         """`is_shared`: the runs may have documents that a caller has not requested."""
         self._found = found
         self._is_shared = is_shared
@@ -91,7 +91,7 @@ class Draft:
         )
         """Until when a rule would decide the same: a lease, for example, must not run out before this is written."""
 
-    def decide(self, asked: Asked) -> Decision[Any]:
+    def decide(self, asked: DecisionRequest) -> Decision[Any]:
         """Decide for one caller.
 
         Raises: ExecutionNotFound, and whatever a rule with a bug raises.
@@ -115,9 +115,9 @@ class Draft:
             self._take(execution_id, other)
         return decision
 
-    def left(self, execution_id: ExecutionId, version: Any, wants: Sequence[Wanted]) -> Found:
+    def state_after(self, execution_id: ExecutionId, version: Any, wants: Sequence[Wanted]) -> LoadedRuns:
         """Return one execution as it is once this is written, with these documents."""
-        return Found(
+        return LoadedRuns(
             now_ms=self._found.now_ms,
             loaded={execution_id: _with_documents(self._now[execution_id], wants)},
             versions={execution_id: version},

@@ -1,8 +1,7 @@
-"""Counting again only after a while: counts of a very full store take long, and every open dashboard asks for them.
+"""A cache for counts: they take long in a very full store, and every open dashboard requests them.
 
-An answer that was quick is never given twice. What took longer is kept for a time that grows with what it took, so that
-counting takes a small part of the time, however many people look. Who asks later than that gets the last answer once
-more, and has it renewed for whoever asks next.
+A quick answer is never cached. A slow one is kept for a time that grows with its duration, so that counting takes a
+small part of the time, however many people look. A later request gets the last answer once more, and renews it.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ Call = Callable[[Any], Coroutine[Any, Any, Any]]
 MINUTE_MS: Final = 60_000
 """Answers about the past begin with whole minutes."""
 QUICK_S: Final = 0.05
-"""What takes no longer is done every time."""
+"""A count that takes no longer is not cached."""
 PART_OF_TIME: Final = 10
 """Reading the same takes at most this part of the time."""
 KEPT_S: Final = 30.0
@@ -28,8 +27,8 @@ KEPT_S: Final = 30.0
 KEPT_MAX: Final = 100
 
 
-class _Known:
-    """One question: its last answer, and who is finding out a newer one."""
+class _CacheEntry:
+    """One question: its last answer, and the task that reads a newer one."""
 
     def __init__(self) -> None:
         self.answer: Any = None
@@ -44,7 +43,7 @@ class Recent:
     def __init__(self, call: Call, *, kept_s: float = KEPT_S) -> None:
         self._call = call
         self._kept_s = kept_s
-        self._known: dict[Hashable, _Known] = {}
+        self._known: dict[Hashable, _CacheEntry] = {}
 
     async def __call__(self, command: Hashable) -> Any:
         """Answer a command. The time since a moment ago is the same for everybody who asks within a minute."""
@@ -52,7 +51,7 @@ class Recent:
         if isinstance(command, msgspec.Struct) and from_ms:
             command = msgspec.structs.replace(command, from_ms=from_ms - from_ms % MINUTE_MS)
         now = asyncio.get_running_loop().time()
-        known = self._known.setdefault(command, _Known())
+        known = self._known.setdefault(command, _CacheEntry())
         age_s = now - known.read_at
         is_kept = known.took_s > QUICK_S and age_s < self._kept_s
         if known.reading is None and not (is_kept and age_s < PART_OF_TIME * known.took_s):
@@ -62,7 +61,7 @@ class Recent:
             return known.answer
         return await asyncio.shield(known.reading)
 
-    async def _read(self, command: Hashable, known: _Known) -> Any:
+    async def _read(self, command: Hashable, known: _CacheEntry) -> Any:
         loop = asyncio.get_running_loop()
         begun = loop.time()
         try:

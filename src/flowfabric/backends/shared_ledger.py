@@ -22,8 +22,8 @@ import msgspec
 
 from flowfabric.backends.background import CLOSED
 from flowfabric.backends.clock import Clock
-from flowfabric.backends.deciding import Asked
-from flowfabric.backends.pending_changes import Change, Committed, Draft, Found
+from flowfabric.backends.deciding import DecisionRequest
+from flowfabric.backends.pending_changes import Change, CommitResult, Draft, LoadedRuns
 from flowfabric.contract.documents import Wanted
 from flowfabric.contract.errors import OutcomeUnknown, Unavailable, own_copy
 from flowfabric.contract.fairness import Placing, placing
@@ -52,11 +52,11 @@ class Records(Protocol):
         execution_ids: Sequence[ExecutionId],
         attempt_ids: Collection[AttemptId],
         wants: Collection[Wanted],
-    ) -> Found:
+    ) -> LoadedRuns:
         """Read executions of one partition, these documents beside each, and superseded ones of these attempts."""
         ...
 
-    async def commit(self, changes: Sequence[Change], valid_until_ms: int) -> Committed:
+    async def commit(self, changes: Sequence[Change], valid_until_ms: int) -> CommitResult:
         """Write all changes, or none when an execution is not as it was read or that instant has passed.
 
         When none writes anything, wait until the state read is as safe as the store promises.
@@ -67,7 +67,7 @@ class Records(Protocol):
         """Take places in line, or give them back: an instant for each."""
         ...
 
-    def locked(self, execution_ids: Sequence[ExecutionId]) -> AbstractAsyncContextManager[Records]:
+    def lock(self, execution_ids: Sequence[ExecutionId]) -> AbstractAsyncContextManager[Records]:
         """Keep others from committing to executions meanwhile; commits made here last once it ends."""
         ...
 
@@ -75,13 +75,13 @@ class Records(Protocol):
 class _LastState(msgspec.Struct, frozen=True):
     """A run as this process has last read or written it; the next commit checks that."""
 
-    found: Found
+    found: LoadedRuns
     keeps: tuple[Wanted, ...]
     at_ms: int
 
 
 class _Caller(msgspec.Struct):
-    asked: Asked
+    asked: DecisionRequest
     answer: asyncio.Future[Decision[Any]]
 
 
@@ -97,7 +97,7 @@ class SharedLedger:
         self._left: Final[dict[ExecutionId, _LastState | None]] = {}
         """None: others change this one, too, so that it has to be read."""
 
-    async def settle(self, asked: Asked) -> Decision[Any]:
+    async def settle(self, asked: DecisionRequest) -> Decision[Any]:
         """Load, decide and write."""
         caller = _Caller(asked, asyncio.get_running_loop().create_future())
         queue = self._queues.get(asked.execution_id)
@@ -158,7 +158,7 @@ class SharedLedger:
             # sleeps: others are at it, too
             await asyncio.sleep(random.random() * PAUSE_MAX_S * (tries + 1) / LOCKED_AFTER)  # noqa: S311 -- no secret
         outcomes = None
-        async with self._records.locked(_executions_of(callers)) as records:
+        async with self._records.lock(_executions_of(callers)) as records:
             while outcomes is None and time.monotonic() < until:
                 outcomes = await self._try(records, callers)
         if outcomes is None:
@@ -198,7 +198,7 @@ class SharedLedger:
             if not more:
                 return outcomes if await self._write(records, callers, draft) else None
             formers = attempt_ids if more[0] == callers[0].asked.execution_id else ()
-            found = found.updated(more, await records.load(more, formers, _wants_of(callers)))
+            found = found.merge_load(more, await records.load(more, formers, _wants_of(callers)))
 
     async def _write(self, records: Records, callers: Sequence[_Caller], draft: Draft) -> bool:
         """Commit the decisions, and remember the run for its next operation."""
@@ -216,7 +216,7 @@ class SharedLedger:
             is_read = change.after is None
             version = change.version if is_read else committed.version
             if version is not None and (is_read or asked.execution_id not in self._left):
-                left = draft.left(asked.execution_id, version, asked.keeps)
+                left = draft.state_after(asked.execution_id, version, asked.keeps)
                 self._remember(asked.execution_id, _LastState(left, asked.keeps, at_ms))
         return committed.is_done
 
@@ -270,7 +270,7 @@ def _wants_of(callers: Sequence[_Caller]) -> set[Wanted]:
     return {each for caller in callers for each in caller.asked.wants}
 
 
-def _does_follow(asked: Asked, left: _LastState) -> bool:
+def _does_follow(asked: DecisionRequest, left: _LastState) -> bool:
     """Whether all that a caller's rule looks at has been remembered."""
     loaded = left.found.loaded[asked.execution_id]
     attempt = loaded.record.attempt

@@ -122,7 +122,7 @@ async def _show_lines(session: Session, client: Client, execution_id: ExecutionI
                 continue
             task = output.printable(f"{line.task}: ") if line.task else ""
             if line.attempt_index > attempts.get(line.execution_id, line.attempt_index):
-                output.note(output.styled(f"-- {task}attempt {line.attempt_index + 1} --", "dim"))
+                output.note(output.apply_style(f"-- {task}attempt {line.attempt_index + 1} --", "dim"))
             attempts[line.execution_id] = line.attempt_index
             output.line(f"{output.instant(line.at_ms)}  {line.level:<8}  {task}{output.printable(line.text)}")
     if not attempts and not session.as_json:
@@ -181,7 +181,7 @@ def _show_frame(session: Session, frame: RunFrame) -> None:
     task = output.printable(f"{frame.task}: ") if frame.task else ""
     if frame.frame_type == ATTEMPT_STARTED:
         if frame.attempt_index > 0:
-            output.note(output.styled(f"-- {task}attempt {frame.attempt_index + 1} --", "dim"))
+            output.note(output.apply_style(f"-- {task}attempt {frame.attempt_index + 1} --", "dim"))
         return
     text = output.printable(output.value_text(frame.payload.data, frame.payload.content_type))
     output.line(task + text)

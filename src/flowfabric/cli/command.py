@@ -163,7 +163,7 @@ def _import_aiohttp_without_certificates() -> None:
 Body = Callable[..., Awaitable[int | None]]
 
 
-def connected(body: Body, *, stays: bool = False) -> Callable[..., None]:
+def with_session(body: Body, *, stays: bool = False) -> Callable[..., None]:
     """Make a command of a coroutine `(session, ...)` that talks to a server or store.
 
     The coroutine returns the exit status, or None for 0. A command that `stays` runs on the faster event loop.

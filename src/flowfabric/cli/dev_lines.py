@@ -28,7 +28,7 @@ _WORDS: Final = {"lane": "queue", "execution": "run", "flow": "workflow", "signa
 def say(text: str) -> None:
     """Print a line with the time of day."""
     output.note(
-        f"{output.styled(time.strftime('%H:%M:%S'), 'dim')}  {output.printable(' '.join(text.split()))}"
+        f"{output.apply_style(time.strftime('%H:%M:%S'), 'dim')}  {output.printable(' '.join(text.split()))}"
     )
 
 

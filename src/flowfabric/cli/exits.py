@@ -13,7 +13,7 @@ from enum import IntEnum
 from typing import Final
 
 from flowfabric.cli.identify import short
-from flowfabric.cli.output import printable, styled
+from flowfabric.cli.output import apply_style, printable
 from flowfabric.contract.errors import FlowFabricError, Misuse, Refused, Unavailable
 
 
@@ -123,6 +123,6 @@ def report(error: FlowFabricError, *, as_json: bool, command: str = "flowfabric"
         }
         print(json.dumps({"error": document}, ensure_ascii=False), file=sys.stderr)
         return status
-    print(f"{styled('error', 'bold red')}: {printable(error.message)} ({error.code})", file=sys.stderr)
-    print(f" {styled('next', 'bold')}: {next_step(error, command)}", file=sys.stderr)
+    print(f"{apply_style('error', 'bold red')}: {printable(error.message)} ({error.code})", file=sys.stderr)
+    print(f" {apply_style('next', 'bold')}: {next_step(error, command)}", file=sys.stderr)
     return status

@@ -48,7 +48,7 @@ def is_plain(stream: IO[str]) -> bool:
     return not stream.isatty() or bool(os.environ.get("NO_COLOR")) or os.environ.get("TERM") == "dumb"
 
 
-def styled(text: str, style: str, stream: IO[str] | None = None) -> str:
+def apply_style(text: str, style: str, stream: IO[str] | None = None) -> str:
     """Return text in a style for a stream (standard error by default), unchanged where there are no colours."""
     if is_plain(stream if stream is not None else sys.stderr):
         return text
@@ -199,7 +199,7 @@ def fields(pairs: Sequence[tuple[str, str]]) -> None:
     """Write names and values, one pair a line, values under each other."""
     width = max(len(name) for name, _ in pairs)
     for name, value in pairs:
-        label = styled(f"{name:<{width}}", "dim", sys.stdout)
+        label = apply_style(f"{name:<{width}}", "dim", sys.stdout)
         first, *more = printable(value).splitlines() or [""]
         print(f"{label}  {first}")
         for further in more:

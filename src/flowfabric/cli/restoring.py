@@ -29,7 +29,7 @@ SHOWN_MAX: Final = 20
 LOAD_TIMEOUT_S: Final = 24 * 3_600.0
 
 
-class Restored(msgspec.Struct, frozen=True, kw_only=True):
+class RestoreSummary(msgspec.Struct, frozen=True, kw_only=True):
     """The contents of a restored store."""
 
     store: str
@@ -82,7 +82,7 @@ async def restore(
         case _:
             await backends.restore(url, copies=[str(each.absolute()) for each in sources], progress=progress)
     is_older = await backends.is_older(url)
-    found = Restored(store=public_url(url), is_older=True) if is_older else await _look(url)
+    found = RestoreSummary(store=public_url(url), is_older=True) if is_older else await _look(url)
     if session.as_json:
         output.document(found)
         return 1 if found.findings else 0
@@ -97,7 +97,7 @@ async def restore(
     return 1 if found.findings else 0
 
 
-def _show_consequences(found: Restored) -> None:
+def _show_consequences(found: RestoreSummary) -> None:
     """Say what became of the work."""
     if found.newest_id is not None:
         output.line(
@@ -117,7 +117,7 @@ def _show_consequences(found: Restored) -> None:
         output.line(f"wrong: {found.findings} findings of `flowfabric admin fsck`")
 
 
-async def _look(url: str) -> Restored:
+async def _look(url: str) -> RestoreSummary:
     """Check a restored store and find what was under way in it."""
     from flowfabric import backends
     from flowfabric.backends.urls import public_url
@@ -135,7 +135,7 @@ async def _look(url: str) -> Restored:
             unfinished += len(page.executions)
     finally:
         await backend.close()
-    return Restored(
+    return RestoreSummary(
         store=public_url(url),
         executions=checked.executions,
         findings=len(checked.findings),

@@ -17,7 +17,7 @@ from typing import Any, Final
 import typer
 from typer import core
 
-from flowfabric.cli.command import connected, plain
+from flowfabric.cli.command import plain, with_session
 from flowfabric.cli.commands import COMMANDS, HELP, NAME, WIDTH_MAX, Command, panel
 
 COMPLETE_VARIABLE: Final = "_FLOWFABRIC_COMPLETE"
@@ -65,7 +65,7 @@ def build(only: str = "", *, operations: bool = True) -> typer.Typer:
 
 def _function(module: ModuleType, name: str, command: Command) -> Callable[..., None]:
     body = getattr(module, f"{name}_" if name in ("list", "set") else name.replace("-", "_"))
-    return (plain if command.is_plain else connected)(body, stays=command.stays)
+    return (plain if command.is_plain else with_session)(body, stays=command.stays)
 
 
 def run(arguments: Sequence[str]) -> None:

@@ -13,7 +13,7 @@ HOW: Final = "flowfabric_called"
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 
-class _Bound:
+class _BoundMethod:
     """A method of an object, which refuses to be compared with text."""
 
     def __init__(self, function: Callable[..., Any], subject: object, how: str) -> None:
@@ -32,7 +32,7 @@ class _Bound:
             raise Misuse(
                 f"this compares a method with {str(other)!r}, which is never equal: write {self._how}"
             )
-        return isinstance(other, _Bound) and (self.__func__, self.__self__) == (
+        return isinstance(other, _BoundMethod) and (self.__func__, self.__self__) == (
             other.__func__,
             other.__self__,
         )
@@ -49,10 +49,10 @@ class _Method:
         self._how: Final = how
 
     def __get__(self, subject: object, _: type) -> Any:
-        return self._function if subject is None else _Bound(self._function, subject, self._how)
+        return self._function if subject is None else _BoundMethod(self._function, subject, self._how)
 
 
-def called(how: str) -> Callable[[Method], Method]:
+def refuse_comparison(how: str) -> Callable[[Method], Method]:
     """Refuse to compare a method with text; `how` is how it is called."""
 
     def decorate(function: Method) -> Method:

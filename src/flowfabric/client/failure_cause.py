@@ -35,7 +35,7 @@ async def explained(stores: Stores, flow_id: ExecutionId, end: ResultFailed) -> 
         return end
     permanent = [_is_permanent(member) for member in blamed]
     is_permanent = all(permanent) if is_race else any(permanent)
-    said = "; ".join(map(_told, blamed[:NAMED_MAX]))
+    said = "; ".join(map(_describe_member, blamed[:NAMED_MAX]))
     more = f"{len(blamed) - NAMED_MAX:,} more" if is_all else "others"
     more = f"; and {more}" if len(blamed) > NAMED_MAX else ""
     return msgspec.structs.replace(
@@ -89,7 +89,7 @@ def name_of(member: MemberInfo) -> str:
     return f"{kind}[{member.name}]" if member.name.isdigit() else member.name or kind
 
 
-def _told(member: MemberInfo) -> str:
+def _describe_member(member: MemberInfo) -> str:
     """Name a member and what came of it."""
     execution = member.execution
     state = execution.public_state.value

@@ -55,7 +55,7 @@ class Relative(msgspec.Struct, frozen=True):
     completed_at_ms: int | None = None
 
 
-class Written(Protocol):
+class FrameOrder(Protocol):
     """The fields that order frames."""
 
     @property
@@ -69,7 +69,7 @@ class Written(Protocol):
         ...
 
 
-FrameT = TypeVar("FrameT", bound=Written)
+FrameT = TypeVar("FrameT", bound=FrameOrder)
 ReadFrames = Callable[[Relative, str | None, bool], AsyncGenerator[FrameT]]
 """Yields the frames of one run after a cursor, and those that are yet to come if it is to follow."""
 

@@ -385,7 +385,7 @@ class HttpStores:
             if is_ours and (
                 not isinstance(error, Unauthorized) or error.message != default_message(Unauthorized)
             ):
-                return older.told(error, what, base)
+                return older.explain_older(error, what, base)
         if status == Unauthorized.http_status:
             return Unauthorized(
                 f"{base} does not accept the token given: check FLOWFABRIC_TOKEN or token=..."

@@ -141,7 +141,7 @@ class Joiner:
         except BaseException as error:
             for call in batch:
                 if not call.answer.done():
-                    call.answer.set_exception(_told(error))
+                    call.answer.set_exception(_error_for_caller(error))
             if not isinstance(error, Exception):
                 raise
             return
@@ -223,7 +223,7 @@ def _check_size(operation: Operation, body: bytes | None, more: int) -> None:
         )
 
 
-def _told(error: BaseException) -> Exception:
+def _error_for_caller(error: BaseException) -> Exception:
     """Return what one of the callers of a shared request is told."""
     if isinstance(error, Trouble):
         return Trouble(own_copy(error.error), sent=error.sent, retry_after_s=error.retry_after_s)

@@ -44,7 +44,7 @@ def _used(command: msgspec.Struct) -> tuple[str, ...]:
     return tuple(f"{kind.__name__}.{name}" for name in DISPENSABLE.get(kind, ()) if getattr(command, name))
 
 
-def told(error: FlowFabricError, what: str, url: str) -> FlowFabricError:
+def explain_older(error: FlowFabricError, what: str, url: str) -> FlowFabricError:
     """Say why a server refuses what every server of this version knows."""
     if isinstance(error, (RouteNotFound, MethodNotAllowed)):
         message = f"{url} does not know {what}: it is of an earlier version, or this is not its whole address"

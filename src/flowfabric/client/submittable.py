@@ -105,10 +105,10 @@ class NamedTask:
 
     def decode_result(self, result: Payload, /) -> Any:
         """Decode a JSON result; of any other content type it is the bytes."""
-        return decoded(result, None)
+        return decode_payload(result, None)
 
 
-def decoded(payload: Payload, kind: Any) -> Any:
+def decode_payload(payload: Payload, kind: Any) -> Any:
     """Decode a payload: JSON as `kind` (plain values when None), anything else as its bytes.
 
     Raises: `Misuse` when the payload is not a `kind`.

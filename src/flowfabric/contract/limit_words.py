@@ -5,7 +5,7 @@ from __future__ import annotations
 from flowfabric.contract.limit import Held, HeldBy
 
 
-def told(held: Held) -> str:
+def describe_hold(held: Held) -> str:
     """Name the limit that holds a run back, with its numbers."""
     what = f"{held.concept} {held.name}"
     match held.reason:

@@ -16,7 +16,7 @@ LEAVES: Final = "@leaves:"
 """Among a claim's capabilities, alone and once before each kind of work that the claim leaves to others."""
 
 
-class Served(NamedTuple):
+class Intake(NamedTuple):
     """The runs that a worker takes."""
 
     lanes: tuple[str, ...]
@@ -30,7 +30,7 @@ class Served(NamedTuple):
         return is_served and all(each in self.capabilities for each in required)
 
 
-def leaving(served: Served, track: int | None, *, is_spared: bool = False) -> str:
+def leaving(served: Intake, track: int | None, *, is_spared: bool = False) -> str:
     """Write the note by which a claim leaves a worker's runs on one track; `is_spared`: everywhere but there."""
     return f"{LEAVES}{'!' if is_spared else ''}{track}\t" + "\t".join(map(" ".join, served))
 
@@ -40,10 +40,10 @@ def is_left(
 ) -> bool:
     """Say whether a claim leaves runs of a route to others. `track` is the route's number, or empty."""
     for note in capabilities:
-        if note.startswith(LEAVES) and note.count("\t") == len(Served._fields):
+        if note.startswith(LEAVES) and note.count("\t") == len(Intake._fields):
             where, *fields = note.removeprefix(LEAVES).split("\t")
             is_there = where[1:] != track if where.startswith("!") else where == track
-            if is_there and Served(*(tuple(each.split()) for each in fields)).has(lane, kind, required):
+            if is_there and Intake(*(tuple(each.split()) for each in fields)).has(lane, kind, required):
                 return True
     return False
 

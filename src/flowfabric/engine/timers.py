@@ -125,7 +125,7 @@ class FailureTracker:
         self._failures.pop(key, None)
         return False
 
-    def failed(self, due: Due) -> None:
+    def note_failure(self, due: Due) -> None:
         """Count a failure."""
         key = self.key(due)
         count = self._failures.get(key, 0) + 1
@@ -133,7 +133,7 @@ class FailureTracker:
         if count >= FAILURES_BEFORE_SKIP:
             self._skip_until[key] = self._round + SKIP_ROUNDS
 
-    def succeeded(self, due: Due) -> None:
+    def note_success(self, due: Due) -> None:
         """Forget earlier failures."""
         if self._failures:
             self._failures.pop(self.key(due), None)
@@ -147,9 +147,9 @@ async def _serve(backend: Backend, due: Due, tracker: FailureTracker, outages: O
             outages.begin()
         if isinstance(error, Refused) and not isinstance(error, ResourceExhausted):
             # The entry was served or removed by somebody else in between.
-            tracker.succeeded(due)
+            tracker.note_success(due)
             return True
-        tracker.failed(due)
+        tracker.note_failure(due)
         _LOG.warning(
             "timer_failed",
             kind=due.kind.value,
@@ -158,7 +158,7 @@ async def _serve(backend: Backend, due: Due, tracker: FailureTracker, outages: O
             error=error.message,
         )
         return False
-    tracker.succeeded(due)
+    tracker.note_success(due)
     return True
 
 

@@ -218,16 +218,16 @@ class Runs(Extension):
         try:
             return self._ff.run(params.task_id)
         except Refused as error:
-            raise _unknown() from error
+            raise _unknown_run() from error
 
     async def _read_snapshot(self, run: Run[Any]) -> ExecutionSnapshot:
         """Read a run. Raises `MCPError` for one that is no task of this server, or was called by another client."""
         try:
             seen = await run.describe()
         except Refused as error:
-            raise _unknown() from error
+            raise _unknown_run() from error
         if seen.kind not in self._tasks or seen.tags.get(CLIENT, "") != _client():
-            raise _unknown()
+            raise _unknown_run()
         return seen
 
     async def _state(self, run: Run[Any], ctx: Context) -> Task:
@@ -285,7 +285,7 @@ def _client() -> str:
     return hashlib.sha256(encode_json(principal_components(token))).hexdigest()[:32]
 
 
-def _unknown() -> MCPError:
+def _unknown_run() -> MCPError:
     return MCPError(code=INVALID_PARAMS, message="there is no such task")
 
 

@@ -52,7 +52,7 @@ class Bucket:
         """Keep bytes: an object is there as a whole or not at all."""
         failed: list[FlowFabricError | OSError] = []
 
-        async def remembered() -> AsyncIterator[bytes | memoryview]:
+        async def reuse() -> AsyncIterator[bytes | memoryview]:
             try:
                 async for piece in in_pieces(pieces):
                     yield piece
@@ -64,7 +64,7 @@ class Bucket:
             await self._library.put_async(
                 self._store,
                 path,
-                remembered(),
+                reuse(),
                 chunk_size=max(PIECE_BYTES, size // PARTS_MAX),
                 max_concurrency=UPLOADS,
             )

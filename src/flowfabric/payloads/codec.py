@@ -295,7 +295,7 @@ class PayloadCodec:
         sealed = found[0].sealed if found is not None else ""
         self.keys.note(run, sealed.partition(":")[0] or self.keys.of(run).name)
 
-    def compared(self, payload: Payload, field: Field) -> Payload:
+    def comparison_form(self, payload: Payload, field: Field) -> Payload:
         """Return a form that is equal for equal values, whatever run has them."""
         inner = self._unseal(payload, field)
         found = read_envelope(inner)

@@ -100,7 +100,7 @@ class Keys:
         if len(self._of_runs) > RUNS_KNOWN_MAX:
             self._of_runs.popitem(last=False)
 
-    def named(self, name: str) -> Key:
+    def find(self, name: str) -> Key:
         """Return a key by its name. Raises: `KeyMissing`."""
         found = self._read().get(name)
         if found is None:

@@ -25,7 +25,7 @@ from flowfabric.payloads.envelope import Reference
 from flowfabric.payloads.files import Handle, pieces_in
 from flowfabric.payloads.keys import Keys
 from flowfabric.payloads.reading import KeyMissing, ValueMissing
-from flowfabric.payloads.sealing import decrypted, encrypted, name_large
+from flowfabric.payloads.sealing import decrypt_large, encrypt_large, name_large
 from flowfabric.payloads.settings import KEYS
 from flowfabric.payloads.storage import Storage, file_of, folder_of, one
 
@@ -104,7 +104,7 @@ class LargeValues:
         if reference.key:
             if self._keys is None:
                 raise KeyMissing(f"a value is encrypted, and this program has no keys: set {KEYS}")
-            pieces = decrypted(pieces, path, self._keys.named(reference.key))
+            pieces = decrypt_large(pieces, path, self._keys.find(reference.key))
         digest = hashlib.sha256()
         try:
             async for piece in pieces:
@@ -130,7 +130,7 @@ class LargeValues:
         if self._is_written(path):
             return
         if self._keys is not None:
-            pieces = encrypted(pieces, path, self._keys.named(reference.key))
+            pieces = encrypt_large(pieces, path, self._keys.find(reference.key))
         await self.storage.write(path, pieces, reference.bytes)
         self._remember(path)
 

@@ -86,7 +86,7 @@ def unseal(sealed: str, keys: Keys, *wanted: Field, runs: Container[str] | None 
     from cryptography.exceptions import InvalidTag  # noqa: PLC0415 -- an extra
 
     name, _, text = sealed.partition(":")
-    key = keys.named(name)
+    key = keys.find(name)
     try:
         data: bytes = key.siv.decrypt(binascii.a2b_base64(text, strict_mode=True), None)
     except (InvalidTag, ValueError) as error:
@@ -117,32 +117,32 @@ def seal_text(text: str, run: ExecutionId, key: Key, bytes_max: int) -> str:
 def seal_patch(data: bytes, run: ExecutionId, key: Key) -> bytes:
     """Encrypt the values of a JSON merge patch one by one, so that servers can merge it."""
 
-    def sealed(value: object) -> object:
+    def seal(value: object) -> object:
         if isinstance(value, dict):
-            return {name: sealed(each) for name, each in cast("dict[str, object]", value).items()}
+            return {name: seal(each) for name, each in cast("dict[str, object]", value).items()}
         if value is None:  # removes something
             return None
         return f"`$flowfabric:{seal(Payload(msgspec.json.encode(value)), Field('text', '', run), key)}`"
 
-    return msgspec.json.encode(sealed(msgspec.json.decode(data)))
+    return msgspec.json.encode(seal(msgspec.json.decode(data)))
 
 
 def unseal_text(text: str, keys: Keys) -> str:
     """Return a text with its encrypted parts opened, as far as there are keys: it is for people."""
 
-    def opened(found: re.Match[str]) -> str:
+    def unseal(found: re.Match[str]) -> str:
         try:
             return unseal(found[1], keys, Field("text")).data.decode("utf-8", "replace")
         except Corrupt:
             return found[0]
 
-    return SEALED_TEXT.sub(opened, text)
+    return SEALED_TEXT.sub(unseal, text)
 
 
 def unseal_texts(data: bytes, keys: Keys, runs: Container[str] | None = None) -> bytes:
     """Return JSON with the texts and values of merge patches that are encrypted in it, of these runs or any."""
 
-    def opened(found: re.Match[bytes]) -> bytes:
+    def unseal(found: re.Match[bytes]) -> bytes:
         try:
             payload = unseal(found[2].decode(), keys, Field("text"), runs=runs)
         except Corrupt:
@@ -151,7 +151,7 @@ def unseal_texts(data: bytes, keys: Keys, runs: Container[str] | None = None) ->
             return payload.data
         return found[1] + msgspec.json.encode(payload.data.decode("utf-8", "replace"))[1:-1] + found[3]
 
-    return _SEALED_IN_JSON.sub(opened, data)
+    return _SEALED_IN_JSON.sub(unseal, data)
 
 
 # Large values ---------------------------------------------------------------------------------------------------------
@@ -162,7 +162,9 @@ def name_large(digest: str, run: ExecutionId, key: Key) -> str:
     return hmac.new(key.naming, f"{run} {digest}".encode(), hashlib.sha256).hexdigest()
 
 
-async def encrypted(pieces: AsyncIterable[bytes | memoryview], path: str, key: Key) -> AsyncIterator[bytes]:
+async def encrypt_large(
+    pieces: AsyncIterable[bytes | memoryview], path: str, key: Key
+) -> AsyncIterator[bytes]:
     """Encrypt a large value that is kept at this path."""
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415 -- an extra
 
@@ -178,7 +180,9 @@ async def encrypted(pieces: AsyncIterable[bytes | memoryview], path: str, key: K
     yield cipher.encrypt(_nonce(number, is_last=True), ahead or b"", None)
 
 
-async def decrypted(pieces: AsyncIterable[bytes | memoryview], path: str, key: Key) -> AsyncIterator[bytes]:
+async def decrypt_large(
+    pieces: AsyncIterable[bytes | memoryview], path: str, key: Key
+) -> AsyncIterator[bytes]:
     """Decrypt a large value. Raises: `Corrupt` when it was changed or cut off."""
     from cryptography.exceptions import InvalidTag  # noqa: PLC0415 -- an extra
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415

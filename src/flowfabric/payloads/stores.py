@@ -204,12 +204,12 @@ class CodecStores:
                 return command
 
     async def _members(self, members: Sequence[FlowMember], owner: ExecutionId) -> tuple[FlowMember, ...]:
-        async def encoded(member: FlowMember) -> FlowMember:
+        async def call_encoded(member: FlowMember) -> FlowMember:
             into = [each.into for each in member.after if each.into.startswith("/")]
             field = Field("input", member.kind, salt=f"{owner} {member.name}")
             return replace(member, input=await self.codec.encode(member.input, field, owner, into))
 
-        return tuple(await together(encoded(member) for member in members))
+        return tuple(await together(call_encoded(member) for member in members))
 
     async def _encode_schedule_input(
         self, schedule: ScheduleSet | TaskSchedule, namespace: str, name: str
@@ -296,7 +296,7 @@ class CodecStores:
             read = self.inner.execution.read_context
             first: Payload = (await read(ExecutionReadContext(execution_id=execution_id))).input
             field = Field("input", encoded.kind)
-            one, other = (self.codec.compared(each, field) for each in (first, encoded.input))
+            one, other = (self.codec.comparison_form(each, field) for each in (first, encoded.input))
         except (Refused, Unauthorized, Forbidden, Corrupt):
             return None
         is_same = first != encoded.input and (one == other or says_the_same(one, other))
@@ -343,11 +343,11 @@ class CodecStores:
                 return replace(reply, signals=await self._signals(reply.signals, command.execution_id))
             case FramePage():
 
-                async def decoded(frame: Frame) -> Frame:
+                async def decode_reply(frame: Frame) -> Frame:
                     field = Field("frame", of=command.execution_id)
                     return replace(frame, payload=await codec.decode(frame.payload, field))
 
-                frames = tuple(await together(decoded(frame) for frame in reply.frames))
+                frames = tuple(await together(decode_reply(frame) for frame in reply.frames))
                 reply = replace(reply, frames=frames)
             case _:
                 pass
@@ -378,11 +378,11 @@ class CodecStores:
         return replace(journal, steps=tuple(steps), signals=await self._signals(journal.signals, run))
 
     async def _signals(self, signals: Sequence[SignalInfo], run: ExecutionId) -> tuple[SignalInfo, ...]:
-        async def decoded(signal: SignalInfo) -> SignalInfo:
+        async def decode_reply(signal: SignalInfo) -> SignalInfo:
             field = Field("signal", signal.waitpoint, run)
             return replace(signal, payload=await self.codec.decode(signal.payload, field))
 
-        return tuple(await together(decoded(signal) for signal in signals))
+        return tuple(await together(decode_reply(signal) for signal in signals))
 
 
 class _Concept:

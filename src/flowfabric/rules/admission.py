@@ -158,7 +158,7 @@ def admit(book: Book, run: Admit) -> Denial | None:
             after = replace(after, value=value_of(run.payload, limit.per)[: limits.NAME_LENGTH_MAX])
         book.stand(key, after)
         if after.lines:
-            limit_lines.passed(book, key, run.line, run.execution_id)
+            limit_lines.remove_head(book, key, run.line, run.execution_id)
         shares[key] = _share(limit, after, estimate)
     _hold(book, run, shares)
     return None

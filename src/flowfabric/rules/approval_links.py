@@ -20,7 +20,7 @@ from flowfabric.rules import fencing, signal
 from flowfabric.rules.decision import Decision, Loaded
 from flowfabric.rules.waitpoints import (
     WANTS,
-    Accepted,
+    SignalRecord,
     WaitpointRecord,
     opened_by,
     unpack_payload,
@@ -103,7 +103,7 @@ def _made_by(waitpoint: WaitpointRecord, opened: Opened, now_ms: int) -> str | N
     return f"{BY_LINK} by {known.made_by}" if known.made_by else BY_LINK
 
 
-def _first_decision(waitpoint: WaitpointRecord, person: str) -> Accepted | None:
+def _first_decision(waitpoint: WaitpointRecord, person: str) -> SignalRecord | None:
     """Return the first decision of a person at a waitpoint."""
     return next(
         (

@@ -38,7 +38,7 @@ def _slots(
         kept = rules.add(kept, share.reserved)
     if rules.subtract(kept, {}) != rules.subtract(standing.reserved, {}):
         yield SUMS, limit.name, f"{standing.reserved} is kept back, those who run have {kept}"
-    now = rules.taken(limit, (standing,))
+    now = rules.peak_usage(limit, (standing,))
     # What has been spent counts, also past a budget's limit.
     for what, bound in rules.most(limit).items() if limit.concept == "quota" else ():
         if now[what] > max(bound, limit.taken.get(what, 0)):

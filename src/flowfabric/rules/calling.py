@@ -17,7 +17,7 @@ from flowfabric.rules.due_between import is_flow, is_halted
 from flowfabric.rules.flow import adopt, write
 from flowfabric.rules.planning import Part
 from flowfabric.rules.settling import cancel, judge, reopen, settle
-from flowfabric.rules.view import Decided, Subject, View
+from flowfabric.rules.view import EarlyDecision, Subject, View
 
 
 class NewCall(NamedTuple):
@@ -33,7 +33,7 @@ def look_up(view: View, command: FlowCall) -> FlowCalled | NewCall:
     caller = view.the(command.execution_id)
     refused = fencing.guard(caller.found, command.fence)
     if refused is not None:
-        raise Decided(refused)
+        raise EarlyDecision(refused)
     known = child_id_of(command, caller.loaded)
     if caller.relations.children and caller.record.lease_epoch > 1 and not command.undoes:
         known = recall(view, command, known)
@@ -45,7 +45,7 @@ def calling(view: View, command: FlowCall) -> tuple[Subject, str]:
     caller = view.the(command.execution_id)
     refused = fencing.guard(caller.loaded, command.fence)
     if refused is not None:
-        raise Decided(refused)
+        raise EarlyDecision(refused)
     if caller.record.is_last_lease:
         raise LeaseRevoked(reason="what it is part of was cancelled")
     attempt = caller.record.attempt

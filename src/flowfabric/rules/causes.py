@@ -17,7 +17,7 @@ from flowfabric.contract.execution import (
 )
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.states import PublicState
-from flowfabric.rules.history import Ended, Slices, minute_of, slices_since
+from flowfabric.rules.history import RunEnd, Slices, minute_of, slices_since
 
 CAUSE_SLICES: Final = 32
 SHOWN_MAX: Final = 20
@@ -44,7 +44,7 @@ class Group(NamedTuple):
     """Failures of one cause."""
 
     cause: int
-    latest: Ended
+    latest: RunEnd
     failures: int
     first_at_ms: int
     over_time: Sequence[int]
@@ -93,10 +93,10 @@ def slices(command: ExecutionCauses, first_ms: int, now_ms: int) -> Slices:
     return slices_since(max(command.from_ms, first_ms), now_ms, 0, CAUSE_SLICES)
 
 
-def causes(found: Iterable[Ended], command: ExecutionCauses, now_ms: int, *, is_whole: bool) -> CausesFound:
+def causes(found: Iterable[RunEnd], command: ExecutionCauses, now_ms: int, *, is_whole: bool) -> CausesFound:
     """Group failures by cause."""
     from_ms = minute_of(command.from_ms)
-    groups: dict[int, list[Ended]] = {}
+    groups: dict[int, list[RunEnd]] = {}
     for one in found:
         if one.failure is None or one.completed_at_ms < from_ms:
             continue
@@ -116,7 +116,7 @@ def causes(found: Iterable[Ended], command: ExecutionCauses, now_ms: int, *, is_
     )
 
 
-def _group(cause: int, group: list[Ended], divided: Slices) -> Group:
+def _group(cause: int, group: list[RunEnd], divided: Slices) -> Group:
     group.sort(key=lambda one: one.completed_at_ms, reverse=True)
     over_time = [0] * divided.parts
     for one in group:

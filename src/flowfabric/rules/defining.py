@@ -135,7 +135,9 @@ def describe_quota(book: Book, command: QuotaById) -> QuotaStatus:
 
 def _quota_status(book: Book, key: str, limit: Limit, everybody: Sequence[Holder]) -> QuotaStatus:
     standings = list(book.standings(key).values())
-    closed_until_ms = max((rules.closed(limit, each) for each in standings), default=limit.closed_until_ms)
+    closed_until_ms = max(
+        (rules.closed_until_ms_of(limit, each) for each in standings), default=limit.closed_until_ms
+    )
     return QuotaStatus(
         quota_id=limit.name,
         max_running=limit.max_running,

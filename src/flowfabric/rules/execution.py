@@ -288,7 +288,7 @@ def settle_first(view: View) -> ExecutionSettled:
     return ExecutionSettled(execution_id=subject.id, status="cancelled" if gives_up else "settled")
 
 
-def _changed(loaded: Loaded, record: ExecutionRecord) -> ExecutionChanged:
+def _change_reply(loaded: Loaded, record: ExecutionRecord) -> ExecutionChanged:
     return ExecutionChanged(
         execution_id=loaded.definition.execution_id,
         public_state=record.state.public_state,
@@ -305,7 +305,7 @@ def block(loaded: Loaded, command: ExecutionBlock, now_ms: int) -> Decision[Exec
     eligibility = BLOCKED_BY_REASON.get(command.reason)
     runnable = record.state.lifecycle_phase is LifecyclePhase.RUNNABLE
     if runnable and eligibility is not None and record.state.blocking_reason is command.reason:
-        return Decision(reply=_changed(loaded, record))
+        return Decision(reply=_change_reply(loaded, record))
     if not runnable or record.state.eligibility_state is not EligibilityState.ELIGIBLE_NOW:
         return fencing.refuse(_not_eligible(loaded, "only an eligible run can be blocked"))
     if eligibility is None:
@@ -317,7 +317,7 @@ def block(loaded: Loaded, command: ExecutionBlock, now_ms: int) -> Decision[Exec
         grant=None,
         last_mutation_at_ms=now_ms,
     )
-    return Decision(reply=_changed(loaded, blocked), record=blocked)
+    return Decision(reply=_change_reply(loaded, blocked), record=blocked)
 
 
 def _not_eligible(loaded: Loaded, message: str) -> Refused:
@@ -341,7 +341,7 @@ def unblock(loaded: Loaded, command: ExecutionUnblock, now_ms: int) -> Decision[
         blocking_detail="",
         last_mutation_at_ms=now_ms,
     )
-    return Decision(reply=_changed(loaded, free), record=free)
+    return Decision(reply=_change_reply(loaded, free), record=free)
 
 
 @decides("execution.set_tags")

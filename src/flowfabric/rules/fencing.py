@@ -42,7 +42,7 @@ def had_lease(loaded: Loaded, fence: Fence) -> Decision[bool]:
     return Decision(reply=is_known and epoch <= record.lease_epoch and not is_live)
 
 
-def repeated(
+def answer_repetition(
     loaded: Loaded, fence: Fence | None, operation: str, digest: str, reply: Any
 ) -> Decision[Any] | None:
     """Return the first answer when this operation, under this fence, with this content, was carried out before."""

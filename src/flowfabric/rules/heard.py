@@ -12,7 +12,7 @@ from typing import Final
 from flowfabric.contract import limits
 from flowfabric.contract.documents import DocumentKey, DocumentKind, Wanted
 from flowfabric.contract.signal import SignalDecide, SignalDeliver, SignalSend
-from flowfabric.rules.waitpoints import Accepted, WaitpointRecord
+from flowfabric.rules.waitpoints import SignalRecord, WaitpointRecord
 
 _ENTRY: Final = Struct(">8sI")
 """The beginning of a key's digest, and the signal's number at its waitpoint."""
@@ -38,7 +38,7 @@ def number_of(documents: Mapping[DocumentKey, bytes], key: str, digest: str) -> 
 
 
 def remember(
-    documents: Mapping[DocumentKey, bytes], waitpoint: WaitpointRecord, signals: Iterable[Accepted]
+    documents: Mapping[DocumentKey, bytes], waitpoint: WaitpointRecord, signals: Iterable[SignalRecord]
 ) -> dict[DocumentKey, bytes]:
     """Return the document that keeps the idempotency keys of signals that leave a waitpoint."""
     found = [

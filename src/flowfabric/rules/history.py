@@ -21,7 +21,7 @@ TIMED_OF_ALL: Final = 20_000
 """About so many are looked at over all tasks."""
 
 
-class Ended(NamedTuple):
+class RunEnd(NamedTuple):
     """An execution that succeeded, failed or ran out of time."""
 
     execution_id: ExecutionId
@@ -33,7 +33,7 @@ class Ended(NamedTuple):
     """None: it succeeded."""
 
 
-class Counted(NamedTuple):
+class EndCount(NamedTuple):
     """How many executions of a task ended in one slice of time, and how."""
 
     slice: int
@@ -85,7 +85,7 @@ def timed_most(tasks: int) -> int:
 
 
 def over_time(
-    found: Iterable[Ended], command: ExecutionHistory, now_ms: int, since_ms: int
+    found: Iterable[RunEnd], command: ExecutionHistory, now_ms: int, since_ms: int
 ) -> ExecutionsOverTime:
     """Count executions by slice of time and by task; `since_ms`: from when on all were found."""
     divided = slices(command, now_ms)
@@ -97,14 +97,14 @@ def over_time(
         if one.failure is None and one.started_at_ms is not None and len(timed) < TIMED_MAX:
             timed.append(Took(one.completed_at_ms - one.started_at_ms, one.execution_id))
     counted = (
-        Counted(divided.of(one.completed_at_ms), one.kind, one.failure is None, one.failure is not None)
+        EndCount(divided.of(one.completed_at_ms), one.kind, one.failure is None, one.failure is not None)
         for one in wanted
     )
     return add_up(counted, took, divided, since_ms)
 
 
 def add_up(
-    counted: Iterable[Counted], took: Mapping[Kind, Sequence[Took]], divided: Slices, since_ms: int = 0
+    counted: Iterable[EndCount], took: Mapping[Kind, Sequence[Took]], divided: Slices, since_ms: int = 0
 ) -> ExecutionsOverTime:
     """Add up counts by slice, given how long the latest of each task took."""
     completed, failed = [0] * divided.parts, [0] * divided.parts

@@ -419,7 +419,7 @@ def renew(loaded: Loaded, command: LeaseRenew, now_ms: int) -> Decision[LeaseRen
 @decides("lease.release")
 def release(loaded: Loaded, command: LeaseRelease, now_ms: int) -> Decision[LeaseReleased]:
     """Hand the execution back: claimable at once, as a new attempt, without counting towards the cap."""
-    done = fencing.repeated(loaded, command.fence, "lease.release", "", LeaseReleased)
+    done = fencing.answer_repetition(loaded, command.fence, "lease.release", "", LeaseReleased)
     if done is not None:
         return done
     refused = fencing.guard(loaded, command.fence)

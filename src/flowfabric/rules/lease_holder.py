@@ -65,7 +65,7 @@ def complete(loaded: Loaded, command: ExecutionComplete, now_ms: int) -> Decisio
     """End with success."""
     payload = command.result
     content = complete_digest(command)
-    done = fencing.repeated(loaded, command.fence, "execution.complete", content, ExecutionCompleted)
+    done = fencing.answer_repetition(loaded, command.fence, "execution.complete", content, ExecutionCompleted)
     if done is not None:
         return done
     refused = fencing.guard(loaded, command.fence)
@@ -94,7 +94,7 @@ def complete(loaded: Loaded, command: ExecutionComplete, now_ms: int) -> Decisio
 def fail(loaded: Loaded, command: ExecutionFail, now_ms: int) -> Decision[RetryScheduled | ExecutionFailed]:
     """Fail the attempt; the retry policy decides whether another follows."""
     content = fail_digest(command)
-    done = fencing.repeated(
+    done = fencing.answer_repetition(
         loaded, command.fence, "execution.fail", content, RetryScheduled | ExecutionFailed
     )
     if done is not None:
@@ -197,7 +197,7 @@ def _pause(
     state: StateVector,
     not_before_ms: int | None,
 ) -> Decision[ExecutionPaused]:
-    done = fencing.repeated(loaded, command.fence, operation, content, ExecutionPaused)
+    done = fencing.answer_repetition(loaded, command.fence, operation, content, ExecutionPaused)
     if done is not None:
         return done
     refused = fencing.guard(loaded, command.fence)

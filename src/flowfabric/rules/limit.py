@@ -86,7 +86,7 @@ def limit_from(name: str, quota: KindQuota, now_ms: int) -> Limit:
     )
 
 
-def republished(limit: Limit, quota: KindQuota) -> Limit:
+def adopt_quota(limit: Limit, quota: KindQuota) -> Limit:
     """Take over a worker's quota if it is new; an unchanged one leaves an operator's changes alone."""
     if limit.published == quota:
         return limit
@@ -111,7 +111,7 @@ def recount(before: Limit, after: Limit, standing: Standing, now_ms: int) -> Sta
     return replace(standing, starts=starts)
 
 
-def taken(limit: Limit, standings: Iterable[Standing]) -> Amounts:
+def peak_usage(limit: Limit, standings: Iterable[Standing]) -> Amounts:
     """Return the highest usage of each bounded dimension over the standings of a limit."""
     found: Amounts = {}
     for standing in standings:
@@ -161,7 +161,7 @@ def room(limit: Limit, standing: Standing, now_ms: int) -> Room:
         slots.append(limit.max_starts - sum(standing.starts.values()))
         if slots[-1] <= 0:
             until.append(_next_start_ms(limit, standing))
-    closed_until_ms = closed(limit, standing)
+    closed_until_ms = closed_until_ms_of(limit, standing)
     if closed_until_ms > now_ms:
         slots.append(0)
         until.append(closed_until_ms)
@@ -190,7 +190,7 @@ def _free(limit: Limit, standing: Standing, dimension: str) -> int:
     return max(0, limit.hard[dimension] - taken)
 
 
-def closed(limit: Limit, standing: Standing) -> int:
+def closed_until_ms_of(limit: Limit, standing: Standing) -> int:
     """Return the end of a pause or back-off, during which no run starts."""
     return max(limit.closed_until_ms, standing.closed_until_ms)
 
@@ -217,7 +217,7 @@ def refusal(
     limit: Limit, standing: Standing, estimate: Mapping[str, int], now_ms: int, *, is_new: bool = True
 ) -> Held | None:
     """Say why a run with this estimate may not start now; None if it may. `is_new`: it has not run before."""
-    closed_until_ms = closed(limit, standing)
+    closed_until_ms = closed_until_ms_of(limit, standing)
     if closed_until_ms > now_ms:
         return Held(reason=HeldBy.RATE, concept=limit.concept, name=limit.name, until_ms=closed_until_ms)
     if limit.max_running is not None and standing.running >= limit.max_running:

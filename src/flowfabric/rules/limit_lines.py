@@ -95,7 +95,7 @@ def is_behind(book: Book, key: str, name: str, execution_id: ExecutionId) -> boo
     return first is not None and first.execution_id != execution_id
 
 
-def passed(book: Book, key: str, name: str, execution_id: ExecutionId) -> None:
+def remove_head(book: Book, key: str, name: str, execution_id: ExecutionId) -> None:
     """Take an admitted run out of a line, if it is first there."""
     first = head(book, key, name)
     if first is not None and first.execution_id == execution_id:
@@ -216,7 +216,7 @@ def _keep_slot(book: Book, key: str, waiter: Waiter) -> None:
     book.hold(waiter.execution_id, holder)
 
 
-def gone(calls: Sequence[Call], found: Sequence[bool]) -> list[ExecutionId]:
+def find_leavers(calls: Sequence[Call], found: Sequence[bool]) -> list[ExecutionId]:
     """Return the runs that do not need their kept slots; `found` says for each call whether it still waited."""
     results = list(zip(calls, found, strict=True))
     woken = {call.waiter.execution_id for call, waits in results if waits and not call.at_ms}

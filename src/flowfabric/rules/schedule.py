@@ -62,7 +62,7 @@ _PAYLOAD: Final = msgspec.msgpack.Decoder(Payload)
 _SAID: Final = ScheduleDefinition.__struct_fields__
 
 
-class Held(msgspec.Struct, frozen=True):
+class PendingRun(msgspec.Struct, frozen=True):
     """A run that is to begin, once it has been created."""
 
     at_ms: int
@@ -121,7 +121,7 @@ def _input(view: View, carrier: Subject) -> Payload:
     return _PAYLOAD.decode(document) if document is not None else NO_INPUT
 
 
-def published(view: View, registry_id: ExecutionId, names: Sequence[str]) -> list[str]:
+def select_published(view: View, registry_id: ExecutionId, names: Sequence[str]) -> list[str]:
     """Return those of these schedules that come from an app's code."""
     carriers = {name: carrier_id(registry_id, name) for name in names}
     view.look(carriers.values())
@@ -165,7 +165,7 @@ def resume(view: View, execution_id: ExecutionId, command: ScheduleResume) -> Sc
 # Running ------------------------------------------------------------------------------------------------------------
 
 
-def look(view: View, carriers: Sequence[ExecutionId]) -> dict[ExecutionId, Held]:
+def look(view: View, carriers: Sequence[ExecutionId]) -> dict[ExecutionId, PendingRun]:
     """Decide about the instants that have come; return the runs that are to begin, unless somebody is at it."""
     _look_ahead(view, carriers)
     found = {carrier: _look_at(view, carrier) for carrier in carriers}
@@ -181,7 +181,7 @@ def _look_ahead(view: View, carriers: Iterable[ExecutionId]) -> None:
     view.look([each for carrier, plan in found if plan is not None for each in runs_of(carrier, plan)])
 
 
-def _look_at(view: View, execution_id: ExecutionId) -> Held | None:
+def _look_at(view: View, execution_id: ExecutionId) -> PendingRun | None:
     carrier = view.get(execution_id)
     if carrier is None:
         return None
@@ -195,7 +195,7 @@ def _look_at(view: View, execution_id: ExecutionId) -> Held | None:
     return _go_on(view, carrier, _take_in(view, carrier, plan))
 
 
-def _go_on(view: View, carrier: Subject, plan: Plan) -> Held | None:
+def _go_on(view: View, carrier: Subject, plan: Plan) -> PendingRun | None:
     """Write a schedule, and return its next run that is to begin now; others leave it alone for a while."""
     keep(view, carrier, plan)
     at_ms = next_start(plan, is_busy=bool(live_runs(view, carrier, plan)))
@@ -213,7 +213,9 @@ def _take_in(view: View, carrier: Subject, plan: Plan, catch_up: CatchUp | None 
     return taken
 
 
-def _prepare_run(view: View, carrier: Subject, plan: Plan, at_ms: int, key: str, actor: str = "") -> Held:
+def _prepare_run(
+    view: View, carrier: Subject, plan: Plan, at_ms: int, key: str, actor: str = ""
+) -> PendingRun:
     says = plan.says
     at = datetime.fromtimestamp(at_ms / 1_000, time_zone(says.timezone))
     create = ExecutionCreate(
@@ -230,10 +232,12 @@ def _prepare_run(view: View, carrier: Subject, plan: Plan, at_ms: int, key: str,
         weight=says.weight,
         delay_until_ms=limits.TIMESTAMP_MAX_MS,
     )
-    return Held(at_ms, create)
+    return PendingRun(at_ms, create)
 
 
-def start(view: View, begins: Mapping[ExecutionId, Held], *, goes_on: bool) -> dict[ExecutionId, Held]:
+def start(
+    view: View, begins: Mapping[ExecutionId, PendingRun], *, goes_on: bool
+) -> dict[ExecutionId, PendingRun]:
     """Let runs begin and their schedules move on; return those that are to begin next, if the caller `goes_on`.
 
     A run that is not wanted any more is dropped.
@@ -243,7 +247,7 @@ def start(view: View, begins: Mapping[ExecutionId, Held], *, goes_on: bool) -> d
     return {carrier: held for carrier, held in found.items() if held is not None}
 
 
-def _start(view: View, execution_id: ExecutionId, held: Held, *, goes_on: bool) -> Held | None:
+def _start(view: View, execution_id: ExecutionId, held: PendingRun, *, goes_on: bool) -> PendingRun | None:
     run = _run_of(view, held)
     carrier = view.get(execution_id)
     plan = plan_of(view, carrier)
@@ -267,7 +271,7 @@ def _cancel_live(view: View, carrier: Subject, plan: Plan) -> None:
         cancel(view, live, reason="the next run of its schedule began")
 
 
-def _run_of(view: View, held: Held) -> Subject | None:
+def _run_of(view: View, held: PendingRun) -> Subject | None:
     assert held.create.execution_id is not None, "it follows from the instant"
     return view.get(held.create.execution_id)
 
@@ -316,7 +320,7 @@ def fail(view: View, execution_id: ExecutionId, message: str) -> None:
     keep(view, carrier, replace(plan, problem=ids.clip(message, limits.FAILURE_MESSAGE_BYTES_MAX // 4)))
 
 
-def plan_trigger(view: View, execution_id: ExecutionId, command: ScheduleTrigger, key: str) -> Held:
+def plan_trigger(view: View, execution_id: ExecutionId, command: ScheduleTrigger, key: str) -> PendingRun:
     """Return the run that a trigger starts.
 
     Refuses: `schedule_not_found`, `schedule_busy`.
@@ -342,7 +346,7 @@ def _check_free(view: View, carrier: Subject, plan: Plan, command: ScheduleTrigg
 
 
 def trigger(
-    view: View, execution_id: ExecutionId, command: ScheduleTrigger, held: Held
+    view: View, execution_id: ExecutionId, command: ScheduleTrigger, held: PendingRun
 ) -> ScheduleNotFound | ScheduleBusy | None:
     """Let a triggered run begin; return the refusal when another one was faster."""
     run = _run_of(view, held)

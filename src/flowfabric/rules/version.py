@@ -21,7 +21,7 @@ from flowfabric.contract.lease import CALLER_GONE, Lease, LeaseEvent
 from flowfabric.contract.payloads import Fence
 from flowfabric.contract.relations import UNDOES_TAG
 from flowfabric.contract.states import AttemptType, LeaseEventName
-from flowfabric.contract.tracks import Served
+from flowfabric.contract.tracks import Intake
 from flowfabric.contract.versions import OTHER_CODE, OTHER_INPUT, TURNED_BACK, VersionRetire, version_of
 from flowfabric.contract.worker import WorkerInfo
 from flowfabric.rules import undo_claim
@@ -40,7 +40,7 @@ _BEFORE_TRACK: Final = ",,"
 class Fleet(NamedTuple):
     """The live workers of a namespace, by version; None stands for workers without one."""
 
-    serving: frozenset[tuple[str | None, Served]] = frozenset()
+    serving: frozenset[tuple[str | None, Intake]] = frozenset()
     retired: tuple[str, ...] = ()
 
     @property
@@ -97,7 +97,7 @@ def fleet_of(
 ) -> Fleet:
     """Group the registry by version."""
     serving = frozenset(
-        (version_of(worker.worker_instance), Served(worker.lanes, worker.kinds, worker.capabilities))
+        (version_of(worker.worker_instance), Intake(worker.lanes, worker.kinds, worker.capabilities))
         for worker in workers
         if takes_runs(worker) or (counts_lapsed and not worker.draining)
     )

@@ -49,7 +49,7 @@ ALWAYS: Final[tuple[Wanted, ...]] = (
 """Documents that nearly every decision needs."""
 
 
-class Unseen(Exception):
+class MoreNeeded(Exception):
     """More has to be loaded before this can be decided."""
 
     def __init__(self, executions: Iterable[ExecutionId] = (), wants: Iterable[Wanted] = ()) -> None:
@@ -58,7 +58,7 @@ class Unseen(Exception):
         self.wants: Final = tuple(wants)
 
 
-class Decided(Exception):
+class EarlyDecision(Exception):
     """A rule about the first run alone has decided, and nothing else is to be done."""
 
     def __init__(self, decision: Decision[Any]) -> None:
@@ -229,19 +229,19 @@ class View:
             or (wants and requests.lacks(each, wants))
         ]
         if missing:
-            raise Unseen(missing, wants)
+            raise MoreNeeded(missing, wants)
 
     def document(self, subject: Subject, key: DocumentKey) -> bytes | None:
         """Read a document beside an execution."""
         if key not in subject.documents and self._requests.lacks(subject.id, (key,)):
             # If a second run needs the same document, the others probably do, too.
-            raise Unseen(() if key in self._requests.wants else (subject.id,), (key,))
+            raise MoreNeeded(() if key in self._requests.wants else (subject.id,), (key,))
         return subject.documents.get(key)
 
     def need(self, *wants: Wanted) -> None:
         """Have documents loaded beside each execution."""
         if any(self._requests.lacks(each, wants) for each in self._found):
-            raise Unseen(wants=wants)
+            raise MoreNeeded(wants=wants)
 
     @property
     def subjects(self) -> list[Subject]:
@@ -301,7 +301,7 @@ class LoadRequests(msgspec.Struct):
         has = self.earlier.get(execution_id, self.wants)
         return any(each not in has and (each[0], None) not in has for each in wants)
 
-    def add(self, unseen: Unseen, first: ExecutionId) -> None:
+    def add(self, unseen: MoreNeeded, first: ExecutionId) -> None:
         """Note the next load: of the runs that are named, or else of all."""
         if not unseen.executions:
             self.earlier.clear()
@@ -336,10 +336,10 @@ def together(
             reply = rule(view)
             # Finding the next instant to settle may need more documents, too.
             changed = {each.id: _writes_of(view, each, wakes_at) for each in view.subjects if each.is_changed}
-        except Unseen as unseen:
+        except MoreNeeded as unseen:
             requests.add(unseen, view.first)
             return Decision(more=unseen.executions, more_wants=unseen.wants)
-        except Decided as decided:
+        except EarlyDecision as decided:
             return decided.decision
         except Refused as refusal:
             return Decision(refusal=refusal)

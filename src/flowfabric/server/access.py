@@ -85,7 +85,7 @@ class Caller(msgspec.Struct, frozen=True):
             return self
         return msgspec.structs.replace(self, bounds=msgspec.structs.replace(self.bounds, chosen=namespace))
 
-    def described(self) -> Access:
+    def describe(self) -> Access:
         """Return what a page or program may know of its own token."""
         bounds = self.bounds
         return Access(
@@ -96,7 +96,7 @@ class Caller(msgspec.Struct, frozen=True):
             session_expires_at_ms=self.expires_at_ms,
         )
 
-    def named(self, operation: Operation, command: Any) -> Any:
+    def with_actor(self, operation: Operation, command: Any) -> Any:
         """Put into a command who acts, and what this token allows of it."""
         if isinstance(command, SignalDecide | SignalSend):
             return msgspec.structs.replace(

@@ -75,7 +75,7 @@ class Asset(msgspec.Struct, frozen=True):
 
 def of_error(error: FlowFabricError) -> Answer:
     """Return the answer that reports an error."""
-    counting.refused(error)
+    counting.count_refusal(error)
     headers: list[tuple[bytes, bytes]] = [JSON, NO_STORE]
     if isinstance(error, Unauthorized):
         headers.append((b"www-authenticate", b"Bearer"))

@@ -55,10 +55,10 @@ async def answer(
         try:
             await use_link(_decision(code, fields))
         except WaitpointClosed as error:
-            counting.refused(error)  # the page says so
+            counting.count_refusal(error)  # the page says so
         return Answer(303, b"", ((b"location", f"approve?code={quote(code)}".encode()), *HEADERS))
     except FlowFabricError as error:
-        counting.refused(error)
+        counting.count_refusal(error)
         return page(*_problem(error), error.http_status)
 
 

@@ -23,7 +23,7 @@ POOLS: Final = ("connections", "waits", "stream_ops")
 STORE: Final = "store"
 
 
-def refused(error: FlowFabricError) -> None:
+def count_refusal(error: FlowFabricError) -> None:
     """Count an error that is answered, if it is a refusal for lack of room."""
     if isinstance(error, ResourceExhausted):
         pool = error.details.get("pool")

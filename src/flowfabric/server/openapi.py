@@ -94,7 +94,7 @@ def build(version: str = VERSION) -> dict[str, Any]:
         "tags": _tags(),
         "paths": paths,
         "components": {
-            "schemas": components.sorted(),
+            "schemas": components.by_name(),
             "responses": dict(sorted(problems.responses.items())),
             "securitySchemes": {
                 "bearer": {

@@ -92,7 +92,7 @@ class Components:
         self._schemas[name] = schema
         return {"$ref": PREFIX + name}
 
-    def sorted(self) -> dict[str, Schema]:
+    def by_name(self) -> dict[str, Schema]:
         """Return all components by name."""
         return dict(sorted(self._schemas.items()))
 

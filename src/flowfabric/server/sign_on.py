@@ -70,7 +70,7 @@ class SignOn:
                 case _:
                     return await self._logout_page(headers)
         except FlowFabricError as error:
-            counting.refused(error)
+            counting.count_refusal(error)
             return _problem(error)
 
     async def _begin(self, wanted: str) -> Answer:

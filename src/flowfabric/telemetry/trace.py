@@ -66,7 +66,7 @@ def span(
     return _CurrentSpan(name, _KINDS[role], parent, attributes, harmless)
 
 
-def continued(traceparent: str | None) -> AbstractContextManager[object]:
+def continue_trace(traceparent: str | None) -> AbstractContextManager[object]:
     """Make the caller's span the current one, so that what is called or submitted in the block belongs to its trace."""
     if traceparent is None:
         return _OFF

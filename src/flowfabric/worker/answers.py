@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from flowfabric.contract.conditions import AnyOf, Condition, Count, Seen, Single, holds, regards
+from flowfabric.contract.conditions import AnyOf, Condition, Count, SignalFacts, Single, holds, regards
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.payloads import BINARY_CONTENT_TYPE, JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.people import person_key
@@ -209,7 +209,7 @@ def deciding_at_ms(signals: Sequence[SignalInfo], condition: Condition) -> int:
 def deciding_signals(signals: Sequence[SignalInfo], condition: Condition) -> list[Signal]:
     """Return the signals that make a condition true, up to the one that decided."""
     found: list[Signal] = []
-    seen: list[Seen] = []
+    seen: list[SignalFacts] = []
     for each, known in zip(signals, seen_by(signals), strict=True):
         if regards(condition, known):
             found.append(signal_of(each))
@@ -219,6 +219,6 @@ def deciding_signals(signals: Sequence[SignalInfo], condition: Condition) -> lis
     return found
 
 
-def seen_by(signals: Sequence[SignalInfo]) -> list[Seen]:
+def seen_by(signals: Sequence[SignalInfo]) -> list[SignalFacts]:
     """Return signals as conditions see them."""
-    return [Seen(each.signal_id, each.waitpoint, each.name, each.source) for each in signals]
+    return [SignalFacts(each.signal_id, each.waitpoint, each.name, each.source) for each in signals]

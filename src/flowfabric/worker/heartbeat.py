@@ -301,7 +301,7 @@ class LeaseKeeper:
             metrics.lease_renewed("error")
             self._count_failure(held, str(error) or "no answer in time")
         else:
-            held.renewed(asked_at, renewed.lease_expires_at_ms)
+            held.note_renewal(asked_at, renewed.lease_expires_at_ms)
             metrics.lease_renewed("ok")
         finally:
             held.renewing = False

@@ -106,7 +106,7 @@ class HeldLease:
         """Estimate the store's clock."""
         return int(self.now() * 1_000 + self.store_offset_ms)
 
-    def renewed(self, asked_at: float, expires_at_ms: int) -> None:
+    def note_renewal(self, asked_at: float, expires_at_ms: int) -> None:
         """Note a renewal that was asked for at `asked_at`."""
         self.renewed_at = asked_at
         self.failures = 0

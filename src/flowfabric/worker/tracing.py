@@ -19,7 +19,7 @@ from flowfabric.worker.errors import PauseRequested
 def span_of(lease: Lease) -> AbstractContextManager[Any]:
     """Return a context manager that makes the span of this run of the handler the current one."""
     if not trace.is_on():
-        return trace.continued(lease.traceparent)
+        return trace.continue_trace(lease.traceparent)
     return trace.span(
         f"task {lease.kind}",
         role="consumer",
@@ -31,7 +31,7 @@ def span_of(lease: Lease) -> AbstractContextManager[Any]:
 
 def reporting(lease: Lease) -> AbstractContextManager[Any]:
     """Return a context manager in which the server's operations belong to the run's trace."""
-    return trace.continued(lease.traceparent if trace.is_on() else None)
+    return trace.continue_trace(lease.traceparent if trace.is_on() else None)
 
 
 async def record_wait(stores: Stores, lease: Lease) -> None:

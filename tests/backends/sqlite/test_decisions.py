@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 from flowfabric.backends import connect
-from flowfabric.backends.deciding import Decided
+from flowfabric.backends.deciding import Decider
 from flowfabric.backends.sqlite.backend import SqliteBackend
 from flowfabric.contract.documents import DocumentKind
 from flowfabric.contract.execution import ExecutionCreate
@@ -31,7 +31,7 @@ async def test_a_decision_is_made_again_when_another_one_breaks(tmp_path: Path) 
         raise ZeroDivisionError(view)
 
     try:
-        together = Decided(backend.ledger, backend).together
+        together = Decider(backend.ledger, backend).together
         await together([created.execution_id], write)
         calls = (together([created.execution_id], rule) for rule in (read, broken, read))
         first, error, last = await asyncio.gather(*calls, return_exceptions=True)

@@ -7,7 +7,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from flowfabric.backends.valkey.keys import Partition, Partitions
-from flowfabric.backends.valkey.record import RELATED, Packed, Static, pack, unpack
+from flowfabric.backends.valkey.record import RELATED, MutableFields, Static, pack, unpack
 from flowfabric.backends.valkey.wire import Client, ServerError
 from flowfabric.contract.ids import execution_uuid
 
@@ -35,9 +35,9 @@ class Keys:
             raise found
         return found
 
-    async def packed(self) -> Packed:
+    async def packed(self) -> MutableFields:
         """Read what changes."""
-        return unpack(await self("HGET", self.hash, "v"), Packed)
+        return unpack(await self("HGET", self.hash, "v"), MutableFields)
 
     async def static(self) -> Static:
         """Read what functions know of the definition."""
@@ -50,7 +50,7 @@ class Keys:
     async def tamper(self, field: str, record: type[T], **values: Any) -> None:
         """Change values of one packed field."""
         found = unpack(await self("HGET", self.hash, field), record)
-        if record is Packed:
+        if record is MutableFields:
             values["form"] = RELATED
         await self("HSET", self.hash, field, pack(msgspec.structs.replace(found, **values)))
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from flowfabric.backends.deciding import Asked
+from flowfabric.backends.deciding import DecisionRequest
 from flowfabric.contract.documents import DocumentKey, DocumentKind
 from flowfabric.contract.errors import ExecutionNotEligible, ExecutionNotFound
 from flowfabric.contract.execution import Loaded
@@ -29,7 +29,9 @@ async def decide(world: World, execution_id: str, *, wants: Any = (), **changes:
         return Decision(reply=dict(loaded.documents), record=record, **beside)
 
     world._forget()
-    return await world.backend.ledger.settle(Asked(ExecutionId(execution_id), None, rule, wants=wants))
+    return await world.backend.ledger.settle(
+        DecisionRequest(ExecutionId(execution_id), None, rule, wants=wants)
+    )
 
 
 async def test_unknown(world: World) -> None:

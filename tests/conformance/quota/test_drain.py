@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from flowfabric.backends.composed.limits import admission, book, implied
-from flowfabric.backends.deciding import Asked
+from flowfabric.backends.deciding import DecisionRequest
 from flowfabric.backends.shared_ledger import SharedLedger
 from flowfabric.contract.ids import mint_uuid
 from flowfabric.contract.limit import KindQuota, is_book
@@ -27,7 +27,7 @@ class Counting(Process):
 
     async def reach(self, call: Callable[[Any], Awaitable[Any]], argument: Any) -> Any:
         """Make a call."""
-        self.decisions += isinstance(argument, Asked) and is_book(argument.execution_id)
+        self.decisions += isinstance(argument, DecisionRequest) and is_book(argument.execution_id)
         return await call(argument)
 
 

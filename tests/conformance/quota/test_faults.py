@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from flowfabric.backends.composed.limits import admission, admissions, implied, lines
-from flowfabric.backends.deciding import Asked
+from flowfabric.backends.deciding import DecisionRequest
 from flowfabric.contract import limits
 from flowfabric.contract.errors import FlowFabricError, OutcomeUnknown, Refused, Unavailable
 from flowfabric.contract.execution import Loaded
@@ -40,7 +40,7 @@ class Meddled(Process):
 
     async def reach(self, call: Callable[[Any], Awaitable[Any]], argument: Any) -> Any:
         """Make a call; before one about a book, something happens."""
-        if isinstance(argument, Asked) and is_book(argument.execution_id):
+        if isinstance(argument, DecisionRequest) and is_book(argument.execution_id):
             await self._happens()
         return await call(argument)
 
@@ -80,7 +80,7 @@ class Deaf(Process):
 
     async def reach(self, call: Callable[[Any], Awaitable[Any]], argument: Any) -> Any:
         """Make a call, unless it is about that one."""
-        if isinstance(argument, Asked) and argument.execution_id == self._away:
+        if isinstance(argument, DecisionRequest) and argument.execution_id == self._away:
             raise Unavailable("the partition is away")
         return await call(argument)
 
@@ -217,7 +217,7 @@ class Apart(Process):
 
     async def reach(self, call: Callable[[Any], Awaitable[Any]], argument: Any) -> Any:
         """Make a call; those about the book hear another time."""
-        if isinstance(argument, Asked) and is_book(argument.execution_id):
+        if isinstance(argument, DecisionRequest) and is_book(argument.execution_id):
             decide = argument.decide
 
             def then(loaded: Loaded, now_ms: int) -> Decision[Any]:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from flowfabric.backends.claim_ids import Asking, ClaimIds
 from flowfabric.backends.claiming import HAND_BACK_WITHIN_S
 from flowfabric.backends.composed.hiding import create_hidden
-from flowfabric.backends.deciding import Decided
+from flowfabric.backends.deciding import Decider
 from flowfabric.backends.losses import read_events
 from flowfabric.backends.registered import all_workers
 from flowfabric.contract.errors import ExecutionNotFound, FlowFabricError, OutcomeUnknown, Refused
@@ -69,7 +69,7 @@ class _FleetState(NamedTuple):
 class Versions:
     """The versioned claims of one process."""
 
-    def __init__(self, decided: Decided, reroute: Reroute) -> None:
+    def __init__(self, decided: Decider, reroute: Reroute) -> None:
         self._decided: Final = decided
         self._reroute: Final = reroute
         self._claim_ids: Final = ClaimIds()
@@ -210,7 +210,7 @@ class Versions:
         return state
 
 
-async def list_versions(decided: Decided, command: VersionList) -> VersionPage:
+async def list_versions(decided: Decider, command: VersionList) -> VersionPage:
     """Count live workers, and one page of unfinished runs."""
     page = await decided.stores["execution"].list(
         ExecutionList(namespace=command.namespace, states=LIVE, cursor=command.cursor, limit=command.limit)
@@ -236,7 +236,7 @@ async def list_versions(decided: Decided, command: VersionList) -> VersionPage:
     return VersionPage(versions=tuple(found), next_cursor=page.next_cursor)
 
 
-async def retire_version(decided: Decided, command: VersionRetire) -> VersionsRetired:
+async def retire_version(decided: Decider, command: VersionRetire) -> VersionsRetired:
     """Retire a version, or bring it back."""
     keeper = _keeper(decided, command.namespace)
     await create_hidden(
@@ -248,7 +248,7 @@ async def retire_version(decided: Decided, command: VersionRetire) -> VersionsRe
     return VersionsRetired(retired=retired)
 
 
-async def _read_retired(decided: Decided, namespace: Namespace) -> tuple[str, ...]:
+async def _read_retired(decided: Decider, namespace: Namespace) -> tuple[str, ...]:
     try:
         return await decided.decide(
             _keeper(decided, namespace),
@@ -259,7 +259,7 @@ async def _read_retired(decided: Decided, namespace: Namespace) -> tuple[str, ..
         return ()
 
 
-def _keeper(decided: Decided, namespace: Namespace) -> ExecutionId:
+def _keeper(decided: Decider, namespace: Namespace) -> ExecutionId:
     """Name the hidden run that keeps a namespace's retired versions. No namespace has a space in its name."""
     return book_id(book_of(f"versions of {namespace}"), decided.home.partitions)
 

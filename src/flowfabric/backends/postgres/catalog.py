@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from flowfabric.backends.postgres.driver import Record
-from flowfabric.backends.postgres.shapes import Published, published_of
+from flowfabric.backends.postgres.shapes import TaskDefaults, published_of
 from flowfabric.backends.postgres.store import Store
 from flowfabric.contract.gates import fits
 from flowfabric.contract.lease import LeaseClaim, LeaseGrant
@@ -48,7 +48,7 @@ class Catalog:
         self._sql = store.sql("sql/queries/catalog.sql")
         self._routes: Final[dict[int, Route]] = {}
         self._by_lane: Final[dict[tuple[str, str], list[Route]]] = {}
-        self._published: dict[tuple[str, str], Published] = {}
+        self._published: dict[tuple[str, str], TaskDefaults] = {}
         self._fitting: Final[dict[tuple[object, ...], tuple[int, ...]]] = {}
         self._known = 0
         self._latest: Route | None = None
@@ -98,7 +98,7 @@ class Catalog:
             known = self._routes.get(route_id)
         return known
 
-    def published(self, namespace: str, kind: str) -> Published | None:
+    def find_task(self, namespace: str, kind: str) -> TaskDefaults | None:
         """Return a published task with its stored form, or None. `ensure` first."""
         return self._published.get((namespace, kind))
 

@@ -10,11 +10,11 @@ import asyncio
 import time
 from typing import Any, Final
 
-from flowfabric.backends.postgres.record import execution_id_of, loaded
+from flowfabric.backends.postgres.record import build_records, execution_id_of
 from flowfabric.backends.postgres.store import Store
 from flowfabric.backends.postgres.wakes import Wakes
 from flowfabric.contract import limits
-from flowfabric.contract.change import Change, ChangePage, ChangeRead, told
+from flowfabric.contract.change import Change, ChangePage, ChangeRead, decode_change
 from flowfabric.contract.errors import InvalidInput
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.projections import info
@@ -114,9 +114,9 @@ def _number(cursor: str | None) -> int | None:
 
 
 def _change(row: Any) -> Change:
-    return told(
+    return decode_change(
         row["change_name"],
         row["change_at_ms"],
         execution_id_of(row["change_partition"], row["change_id"]),
-        info(loaded(row)) if row["document"] is not None else None,
+        info(build_records(row)) if row["document"] is not None else None,
     )

@@ -102,7 +102,7 @@ def fill(text: str) -> str:
     return _TOKEN.sub(value, text)
 
 
-def generated() -> str:
+def generate_sql() -> str:
     """Return the SQL that creates the generated functions."""
     text = "".join(_words_of(name, field) for name, field in _SHORT.items()) + _change_of()
     text += _number_of("eligible_vector", ("p_attempt",), {(a.value,): v for a, v in ELIGIBLE.items()})

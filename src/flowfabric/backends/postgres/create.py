@@ -21,7 +21,7 @@ from flowfabric.backends.postgres.batching import Batch
 from flowfabric.backends.postgres.calling import CALL_TIMEOUT_S, refusal
 from flowfabric.backends.postgres.catalog import Catalog, is_stale
 from flowfabric.backends.postgres.pool import Record, ran_out_of_time
-from flowfabric.backends.postgres.shapes import Prepared
+from flowfabric.backends.postgres.shapes import CreateCall
 from flowfabric.backends.postgres.store import Store
 from flowfabric.backends.reply import Again
 from flowfabric.contract.errors import (
@@ -127,7 +127,7 @@ class Creator:
         minted: dict[int, ExecutionId] = {}
         for _ in range(_TRIES):
             outcomes: list[Outcome | None] = [None] * len(items)
-            sent: list[tuple[int, Prepared]] = []
+            sent: list[tuple[int, CreateCall]] = []
             for at, item in enumerate(items):
                 try:
                     item.check()
@@ -169,18 +169,18 @@ class Creator:
 
         return await asyncio.gather(*map(create, items))
 
-    def _prepare(self, command: ExecutionCreate, execution_id: ExecutionId | None) -> Prepared:
-        published = self._catalog.published(command.namespace, command.kind)
+    def _prepare(self, command: ExecutionCreate, execution_id: ExecutionId | None) -> CreateCall:
+        published = self._catalog.find_task(command.namespace, command.kind)
         return shapes.prepare(command, published, self._counts, self._retention_ms, execution_id)
 
 
-def _answer(prepared: Prepared, row: Record) -> Created:
+def _answer(prepared: CreateCall, row: Record) -> Created:
     return shapes.answer_of(
         prepared, row["status"], row["execution_id"], row["public_state"], row["created_at_ms"]
     )
 
 
-def _outcome(prepared: Prepared, row: Record) -> Outcome:
+def _outcome(prepared: CreateCall, row: Record) -> Outcome:
     if row["code"] is None:
         return _answer(prepared, row)
     found = refusal(row["code"], row["message"], row["details"])

@@ -20,7 +20,7 @@ import msgspec
 from flowfabric.backends import reply
 from flowfabric.backends.inside import Outcome
 from flowfabric.backends.postgres import shapes
-from flowfabric.backends.postgres.shapes import Prepared, Published
+from flowfabric.backends.postgres.shapes import CreateCall, TaskDefaults
 from flowfabric.contract import limits
 from flowfabric.contract.creating import says_the_same
 from flowfabric.contract.errors import Misuse, Refused, Unavailable
@@ -83,7 +83,7 @@ def _create_chunk(commands: Sequence[ExecutionCreate]) -> Steps[list[Outcome]]:
         counts, published, retention_ms = yield from _outline(commands)
         outcomes: dict[int, Outcome] = {}
         again: dict[int, ExecutionCreate] = {}
-        sent: list[tuple[int, Prepared]] = []
+        sent: list[tuple[int, CreateCall]] = []
         for at, command in enumerate(commands):
             try:
                 command.check()
@@ -129,9 +129,9 @@ def _create_chunk(commands: Sequence[ExecutionCreate]) -> Steps[list[Outcome]]:
 
 def _outline(
     commands: Sequence[ExecutionCreate],
-) -> Steps[tuple[PartitionCounts, dict[tuple[str, str], Published], int]]:
+) -> Steps[tuple[PartitionCounts, dict[tuple[str, str], TaskDefaults], int]]:
     """Ask what the creates depend on: partitions, what workers have published, the retention of the store."""
-    published: dict[tuple[str, str], Published] = {}
+    published: dict[tuple[str, str], TaskDefaults] = {}
     counts: PartitionCounts | None = None
     retention_ms = limits.RETENTION_DEFAULT_MS
     for namespace in sorted({command.namespace for command in commands}):
@@ -166,7 +166,7 @@ class Blocking(msgspec.Struct, frozen=True):
     execute: Callable[[str, Sequence[Any]], Rows]
 
 
-class Awaited(msgspec.Struct, frozen=True):
+class AsyncConnection(msgspec.Struct, frozen=True):
     """A connection that is awaited."""
 
     mark: str
@@ -176,14 +176,14 @@ class Awaited(msgspec.Struct, frozen=True):
 class Inside:
     """A transaction of an application's, on one connection."""
 
-    def __init__(self, way: Blocking | Awaited, schema: str) -> None:
+    def __init__(self, way: Blocking | AsyncConnection, schema: str) -> None:
         self._way = way
         self._schema = schema
 
     @property
     def is_async(self) -> bool:
         """Whether the connection is awaited."""
-        return isinstance(self._way, Awaited)
+        return isinstance(self._way, AsyncConnection)
 
     async def now_ms(self) -> int:
         """Return the store's time."""
@@ -211,7 +211,7 @@ class Inside:
 
     async def _go(self, steps: Steps[Value]) -> Value:
         way = self._way
-        if not isinstance(way, Awaited):
+        if not isinstance(way, AsyncConnection):
             raise Misuse("this connection blocks: use flowfabric.enqueue_sync")
         try:
             statement, parameters = next(steps)
@@ -228,7 +228,7 @@ class Inside:
 
     def _go_sync(self, steps: Steps[Value]) -> Value:
         way = self._way
-        if isinstance(way, Awaited):
+        if isinstance(way, AsyncConnection):
             raise Misuse("this connection is awaited: use `await flowfabric.enqueue(...)`")
         try:
             statement, parameters = next(steps)
@@ -285,16 +285,16 @@ def inside(connection: Any, schema: str = SCHEMA_DEFAULT) -> Inside:
     )
 
 
-def _asyncpg(connection: Any) -> Awaited | None:
+def _asyncpg(connection: Any) -> AsyncConnection | None:
     driver: Any = sys.modules["asyncpg"]
     if not isinstance(connection, (driver.Connection, driver.pool.PoolConnectionProxy)):
         return None
     if not connection.is_in_transaction():
         raise Misuse(f"{_ALONE}: use `async with connection.transaction():`")
-    return Awaited("${}", lambda statement, parameters: connection.fetch(statement, *parameters))
+    return AsyncConnection("${}", lambda statement, parameters: connection.fetch(statement, *parameters))
 
 
-def _psycopg(connection: Any) -> Blocking | Awaited | None:
+def _psycopg(connection: Any) -> Blocking | AsyncConnection | None:
     driver: Any = sys.modules["psycopg"]
     is_async = isinstance(connection, driver.AsyncConnection)
     if not is_async and not isinstance(connection, driver.Connection):
@@ -315,10 +315,10 @@ def _psycopg(connection: Any) -> Blocking | Awaited | None:
         getattr(driver, name) for name in ("RawCursor", "AsyncRawCursor") if hasattr(driver, name)
     )
     mark = "${}" if numbered and issubclass(connection.cursor_factory, numbered) else "%s"
-    return Awaited(mark, execute_async) if is_async else Blocking(mark, execute)
+    return AsyncConnection(mark, execute_async) if is_async else Blocking(mark, execute)
 
 
-def _sqlalchemy(connection: Any) -> Blocking | Awaited | None:
+def _sqlalchemy(connection: Any) -> Blocking | AsyncConnection | None:
     library: Any = sys.modules["sqlalchemy"]
     orm: Any = sys.modules.get("sqlalchemy.orm")
     aio: Any = sys.modules.get("sqlalchemy.ext.asyncio")
@@ -341,7 +341,7 @@ def _sqlalchemy(connection: Any) -> Blocking | Awaited | None:
         _check(raw.connection())
         return Blocking(":p{}", execute)
     if aio is not None and isinstance(raw, (aio.AsyncConnection, aio.AsyncSession)):
-        return Awaited(":p{}", execute_async)
+        return AsyncConnection(":p{}", execute_async)
     return None
 
 

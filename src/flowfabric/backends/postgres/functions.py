@@ -82,7 +82,7 @@ def statements(path: str, schema: str) -> Mapping[str, str]:
 def assemble(*, manual_clock: bool) -> FunctionSet:
     """Read every function; with `manual_clock` the one that tells the time reads a table that tests write."""
     found: list[Function] = []
-    found.extend(split(constants.generated(), is_public=False))
+    found.extend(split(constants.generate_sql(), is_public=False))
     found.extend(split(_MANUAL_CLOCK if manual_clock else _CLOCK, is_public=False))
     for folder, text in _files():
         found.extend(split(text, is_public=folder != SHARED))

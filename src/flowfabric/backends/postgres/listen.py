@@ -119,7 +119,7 @@ class Listener:
         if self._task is None and not self._is_closed:
             self._task = self._store.spawn(self._run())
 
-    async def tried(self) -> bool:
+    async def is_working(self) -> bool:
         """Return whether notifications arrive, once that is known."""
         self.begin()
         await self._tried.wait()
@@ -203,7 +203,7 @@ class Listener:
         pause_s, deaf_s = PAUSE_S, PAUSE_MAX_S
         while True:
             try:
-                connection = await self._store.dedicated(application=_APPLICATION)
+                connection = await self._store.open_direct(application=_APPLICATION)
                 if connection is None:
                     raise Deaf(
                         "the proxy lends connections for one transaction only, and ?listener= names no other way"

@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from flowfabric.backends.postgres.calling import Calls
-from flowfabric.backends.postgres.record import execution_id_of, loaded
+from flowfabric.backends.postgres.record import build_records, execution_id_of
 from flowfabric.backends.postgres.store import Store
 from flowfabric.contract import limits, projections
 from flowfabric.contract.errors import InvalidInput
@@ -92,7 +92,7 @@ class Listing:
         if len(found) > command.limit:
             rest = page[-1]["seq"]
         return ExecutionPage(
-            executions=tuple(projections.info(loaded(row)) for row in page),
+            executions=tuple(projections.info(build_records(row)) for row in page),
             next_cursor=str(rest) if rest is not None else None,
         )
 

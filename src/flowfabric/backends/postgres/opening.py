@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from flowfabric.backends.clock import ManualClock
-from flowfabric.backends.migrations import Kept, MigrationReport, check_partitions
+from flowfabric.backends.migrations import EarlierStore, MigrationReport, check_partitions
 from flowfabric.backends.postgres import connecting, migrate, server_check, url_options
 from flowfabric.backends.postgres.connecting import Where
 from flowfabric.backends.postgres.driver import ERRORS, Connection
@@ -79,7 +79,7 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
         return self.where.address
 
 
-class Found(msgspec.Struct, frozen=True, kw_only=True):
+class ServerState(msgspec.Struct, frozen=True, kw_only=True):
     """The server and the store at a URL."""
 
     server: Server
@@ -260,7 +260,7 @@ async def _look_around(connection: Connection, target: Target) -> tuple[Server, 
 
 async def prepare(
     target: Target, *, clock: ManualClock | None, partitions: PartitionCounts | None
-) -> tuple[Found, Connection]:
+) -> tuple[ServerState, Connection]:
     """Look at the server and the schema; make the store when this is the first process, or replace its functions.
 
     Processes that start at once agree. The connection that was used is the caller's.
@@ -285,7 +285,7 @@ async def prepare(
         layout = stored.layout
         assert layout is not None, "a store that is up to date says what it is"
         check_partitions(layout.partitions, partitions)
-        return Found(server=server, layout=layout), connection
+        return ServerState(server=server, layout=layout), connection
     except BaseException as error:
         connection.terminate()
         if isinstance(error, ERRORS):
@@ -307,7 +307,7 @@ async def migrate_store(
         found = migrate.plan(stored, target.schema)
         was = None
         if found.steps and not found.is_new:
-            was = Kept(
+            was = EarlierStore(
                 format=len(stored.applied),
                 becomes=len(migrate.MIGRATIONS),
                 executions=await connection.fetchval(migrate.sql("estimate_executions", target.schema)),

@@ -20,7 +20,7 @@ from flowfabric.contract.execution import (
 )
 from flowfabric.contract.ids import Kind, Namespace
 from flowfabric.rules import causes as cause_rules, history as history_rules, tags as tag_rules
-from flowfabric.rules.history import MINUTE_MS, Counted, Ended, Took
+from flowfabric.rules.history import MINUTE_MS, EndCount, RunEnd, Took
 
 FAILURES_MAX: Final = 20_000
 """Failures that one answer about causes looks at, the latest first."""
@@ -42,7 +42,7 @@ class PostgresOverviews:
         place = _place(command, divided.from_ms)
         found = await self._calls.rows(self._sql["counts"], *place, divided.size_ms // MINUTE_MS)
         counts = [
-            Counted(min(divided.parts - 1, at), kind, ended - failed, failed)
+            EndCount(min(divided.parts - 1, at), kind, ended - failed, failed)
             for at, kind, ended, failed in found
         ]
         tasks = len({each.kind for each in counts if each.completed})
@@ -92,8 +92,8 @@ def _place(command: Any, from_ms: int) -> tuple[Any, ...]:
 
 def _failure_of_row(
     partition: int, uuid: str, namespace: str, kind: str, at_ms: int, stored: Sequence[str] | None
-) -> Ended:
+) -> RunEnd:
     failure = failure_of(stored)
     if failure is None:
         raise Corrupt("a run that failed does not say why")
-    return Ended(execution_id_of(partition, uuid), Namespace(namespace), Kind(kind), None, at_ms, failure)
+    return RunEnd(execution_id_of(partition, uuid), Namespace(namespace), Kind(kind), None, at_ms, failure)

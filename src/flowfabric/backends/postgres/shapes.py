@@ -62,7 +62,7 @@ _ENCODE: Final = msgspec.json.Encoder().encode
 _STATES: Final = {state.value: state for state in PublicState}
 
 
-class Published(msgspec.Struct, frozen=True):
+class TaskDefaults(msgspec.Struct, frozen=True):
     """A task's defaults, as a worker published them."""
 
     defaults: KindDefaults
@@ -99,7 +99,7 @@ class Shape(msgspec.Struct, omit_defaults=True, kw_only=True):
     frames_maxlen: int | None = None
 
 
-class Prepared(msgspec.Struct, frozen=True):
+class CreateCall(msgspec.Struct, frozen=True):
     """A create, ready to be sent."""
 
     definition: ExecutionDefinition
@@ -111,10 +111,10 @@ class Prepared(msgspec.Struct, frozen=True):
     """Bytes of its payload."""
 
 
-def published_of(stored: bytes) -> Published:
+def published_of(stored: bytes) -> TaskDefaults:
     """Decode a task's published defaults."""
     try:
-        return Published(_DEFAULTS.decode(stored), hashlib.sha256(stored).hexdigest()[:16])
+        return TaskDefaults(_DEFAULTS.decode(stored), hashlib.sha256(stored).hexdigest()[:16])
     except msgspec.MsgspecError as error:
         raise Corrupt(f"stored defaults of a task cannot be read: {error}") from error
 
@@ -158,11 +158,11 @@ def shape_of(definition: ExecutionDefinition, stamp: str | None) -> Shape:
 
 def prepare(
     command: ExecutionCreate,
-    published: Published | None,
+    published: TaskDefaults | None,
     counts: PartitionCounts,
     retention_default_ms: int,
     execution_id: ExecutionId | None = None,
-) -> Prepared:
+) -> CreateCall:
     """Work out what is sent for a checked command; `execution_id` is one that was minted for it before.
 
     Refuses: invalid_input for an id that does not fit.
@@ -201,10 +201,10 @@ def prepare(
         command.deadline_at_ms,
         f"{step_ms(command.weight)} {command.fairness_key}" if command.fairness_key is not None else None,
     )
-    return Prepared(definition, priority, minted, values, len(payload.data))
+    return CreateCall(definition, priority, minted, values, len(payload.data))
 
 
-def columns_of(items: Sequence[Prepared]) -> list[list[Any]]:
+def columns_of(items: Sequence[CreateCall]) -> list[list[Any]]:
     """Return the arguments of the function for several creates: one array for each parameter."""
     return [list(column) for column in zip(*(item.values for item in items), strict=True)]
 
@@ -225,7 +225,11 @@ def chunks(items: Sequence[ExecutionCreate]) -> list[Sequence[ExecutionCreate]]:
 
 
 def answer_of(
-    prepared: Prepared, status: str, known_id: str | None, public_state: str | None, created_at_ms: int | None
+    prepared: CreateCall,
+    status: str,
+    known_id: str | None,
+    public_state: str | None,
+    created_at_ms: int | None,
 ) -> Created:
     """Read the answer to a create that was not refused."""
     definition = prepared.definition

@@ -16,7 +16,7 @@ from flowfabric.backends.postgres.calling import Calls
 from flowfabric.backends.postgres.connecting import LentPerTransaction
 from flowfabric.backends.postgres.driver import Connection
 from flowfabric.backends.postgres.migrate import Layout
-from flowfabric.backends.postgres.opening import Found, Target
+from flowfabric.backends.postgres.opening import ServerState, Target
 from flowfabric.backends.postgres.pool import Pool
 from flowfabric.backends.wakeups import Wakeups, deliver
 from flowfabric.contract.ids import PartitionCounts
@@ -25,7 +25,9 @@ from flowfabric.contract.ids import PartitionCounts
 class Store:
     """The state that the operations of all concepts share. Made by `open_store`; close it."""
 
-    def __init__(self, target: Target, found: Found, clock: ManualClock | None, retention_ms: int) -> None:
+    def __init__(
+        self, target: Target, found: ServerState, clock: ManualClock | None, retention_ms: int
+    ) -> None:
         self.target: Final = target
         self.url: Final = target.public_url
         self.schema: Final = target.schema
@@ -49,7 +51,7 @@ class Store:
         """Return the named statements of a file of this package, for this store's schema: `sql/queries/lane.sql`."""
         return _statements(path, self.schema)
 
-    async def dedicated(self, *, application: str) -> Connection | None:
+    async def open_direct(self, *, application: str) -> Connection | None:
         """Open a connection outside of the pool to the server itself; None when only a proxy can be reached.
 
         The caller closes it. Raises: Misuse, Unavailable.

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
-from flowfabric.backends.columns import Named, attempt_of
+from flowfabric.backends.columns import NamedRow, attempt_of
 from flowfabric.backends.frame_pages import FAR, PAGE_BYTES_MAX, Pages, Position, Range, frame_of
 from flowfabric.backends.postgres.batching import Batch
 from flowfabric.backends.postgres.driver import Record
@@ -149,11 +149,11 @@ def _page_of_run(found: Record, span: Range) -> FramePage:
         pages.mark(attempt)
         if stream is not None and not pages.is_full:
             index = attempt.attempt_index
-            pages.take(index, stream, frames.get(index, ())[: pages.wanted(index).limit])
+            pages.take(index, stream, frames.get(index, ())[: pages.select_frames(index).limit])
     return pages.of_run(_ended_at_ms(found), _reason(found["stream_closed_reason"]))
 
 
-def stream_of(found: Named) -> StreamRecord | None:
+def stream_of(found: NamedRow) -> StreamRecord | None:
     """Build the record of a stream; None: nothing was ever appended."""
     if found["version"] is None:
         return None
@@ -167,7 +167,7 @@ def _clamp(position: Position) -> Position:
     return min(attempt, _INDEX_MAX), min(ms, FAR), min(seq, FAR)
 
 
-def _ended_at_ms(found: Named) -> int | None:
+def _ended_at_ms(found: NamedRow) -> int | None:
     vector: int = found["vector"]
     ended = VECTORS[vector].lifecycle_phase is LifecyclePhase.TERMINAL
     return found["completed_at_ms"] if ended else None
@@ -177,7 +177,7 @@ def _reason(word: str | None) -> StreamClosedReason | None:
     return StreamClosedReason(word) if word is not None else None
 
 
-def _attempts(found: Named) -> Iterator[tuple[AttemptRecord, StreamRecord | None]]:
+def _attempts(found: NamedRow) -> Iterator[tuple[AttemptRecord, StreamRecord | None]]:
     """Yield each attempt with the place up to which its frames are gone; None: nothing was ever appended."""
     for row in msgspec.json.decode(found["attempts"] or "[]"):
         ms, seq = row["trimmed_ms"], row["trimmed_seq"]

@@ -84,7 +84,7 @@ class Wakes:
 
     async def is_push(self) -> bool:
         """Say whether waiters are notified; otherwise they poll."""
-        return await self.listener.tried()
+        return await self.listener.is_working()
 
     # Claims -------------------------------------------------------------------------------------------------------
 

@@ -13,7 +13,7 @@ from flowfabric.backends.sqlite.writer import Transaction, Writer
 from flowfabric.backends.waiting import wait_for
 from flowfabric.backends.wakeups import Wakeups
 from flowfabric.contract import limits
-from flowfabric.contract.change import Change, ChangePage, ChangeRead, told
+from flowfabric.contract.change import Change, ChangePage, ChangeRead, decode_change
 from flowfabric.contract.errors import InvalidInput
 from flowfabric.contract.execution import ExecutionInfo
 from flowfabric.rules import execution as rules
@@ -111,7 +111,7 @@ def _page(snapshot: Snapshot, command: ChangeRead, after: int) -> tuple[ChangePa
         after = number
         if uuid not in seen:
             seen[uuid] = _info(definition, record)
-        change = told(said, at_ms, rows.unpack_id(partition, uuid), seen[uuid])
+        change = decode_change(said, at_ms, rows.unpack_id(partition, uuid), seen[uuid])
         if command.wants(change):
             changes.append(change)
             if len(changes) == command.limit:

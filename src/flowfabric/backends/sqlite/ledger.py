@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from flowfabric.backends.deciding import Asked
+from flowfabric.backends.deciding import DecisionRequest
 from flowfabric.backends.sqlite import rows
 from flowfabric.backends.sqlite.apply import apply
 from flowfabric.backends.sqlite.rows import Row
@@ -24,7 +24,7 @@ class SqliteLedger:
     def __init__(self, writer: Writer) -> None:
         self._writer = writer
 
-    async def settle(self, asked: Asked) -> Decision[Any]:
+    async def settle(self, asked: DecisionRequest) -> Decision[Any]:
         """Load, decide and write."""
 
         # A rule names its needs once: they hold when the transaction is undone and begins again.
@@ -63,7 +63,9 @@ def _load(
     }
 
 
-def _input_of_rule(transaction: Transaction, asked: Asked, found: Mapping[ExecutionId, Row]) -> Loaded:
+def _input_of_rule(
+    transaction: Transaction, asked: DecisionRequest, found: Mapping[ExecutionId, Row]
+) -> Loaded:
     """Return the rule's run with the others, and with the superseded attempt that its fence names."""
     row = found[asked.execution_id]
     loaded, latest = row.loaded, row.loaded.record.attempt

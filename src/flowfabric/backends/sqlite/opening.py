@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from flowfabric.backends import assets, holders, migrations
-from flowfabric.backends.migrations import Kept
+from flowfabric.backends.migrations import EarlierStore
 from flowfabric.backends.sqlite import faults
 from flowfabric.backends.sqlite.rows import decode_record
 from flowfabric.backends.upgraded import tell_upgraded
@@ -291,7 +291,7 @@ def _refuse_damage(path: Path, header: bytes, size: int) -> None:
         connection.close()
 
 
-def look_at_older(target: Target) -> Kept | None:
+def look_at_older(target: Target) -> EarlierStore | None:
     """Return what an earlier version made, which opening it would migrate. Nothing is written.
 
     Raises: as `hold`.
@@ -306,7 +306,7 @@ def look_at_older(target: Target) -> Kept | None:
             if not 0 < version < len(MIGRATIONS):
                 return None
             (executions,) = connection.execute(_SQL["count_executions"]).fetchone()
-            return Kept(
+            return EarlierStore(
                 format=version,
                 becomes=len(MIGRATIONS),
                 executions=executions,

@@ -131,7 +131,7 @@ def _read(snapshot: Snapshot, row: Row, attempt_index: int, pages: Pages) -> Non
     stream = rows.load_stream(snapshot, row.seq, attempt_index)
     if stream is None:
         return
-    wanted = pages.wanted(attempt_index)
+    wanted = pages.select_frames(attempt_index)
     cursor = snapshot.execute(
         _SQL["lossless" if wanted.lossless else "all"],
         (row.seq, attempt_index, *wanted.after, *wanted.until, wanted.limit),

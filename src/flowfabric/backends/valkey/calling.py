@@ -53,7 +53,7 @@ class Effects(Protocol):
         ...
 
 
-def failed(error: ServerError) -> Exception:
+def translate_error(error: ServerError) -> Exception:
     """Translate an error that the store answered with; the command was not executed."""
     if error.code == "OOM":
         return Unavailable(
@@ -73,7 +73,7 @@ async def ask(
     """Send one command that may be repeated, and return its reply. Raises: its error, as `failed`; Unavailable."""
     (found,) = await client.execute(slot, [command], repeatable=True, timeout_s=timeout_s)
     if isinstance(found, ServerError):
-        raise failed(found)
+        raise translate_error(found)
     return found
 
 
@@ -147,7 +147,7 @@ class Calls:
                         (await self.read(partition, [command], timeout_s=timeout_s))[0]
                         for command in commands
                     ]
-                raise failed(found)
+                raise translate_error(found)
         return replies
 
     async def fields_of(self, partition: Partition, execution_id: ExecutionId, *names: str) -> list[Any]:
@@ -244,12 +244,12 @@ class Calls:
         if isinstance(answer, ServerError):
             if "Function not found" in answer.message:
                 return None
-            raise failed(answer)
+            raise translate_error(answer)
         if not isinstance(answer, list):
             raise Corrupt("a function answered with something else than a list")
         for found in replies[:at]:
             if isinstance(found, ServerError) and found.code not in NOT_EXECUTED and _missed_all(answer):
-                raise failed(found)
+                raise translate_error(found)
         return answer
 
     async def _finish(self, partition: Partition | None, rid: str | None, answer: list[Any]) -> list[Any]:

@@ -18,7 +18,7 @@ from flowfabric.backends.valkey.scatter import scatter
 from flowfabric.backends.valkey.store import Store
 from flowfabric.backends.wakeups import deliver
 from flowfabric.contract import limits, projections
-from flowfabric.contract.change import Change, ChangePage, ChangeRead, told
+from flowfabric.contract.change import Change, ChangePage, ChangeRead, decode_change
 from flowfabric.contract.errors import InvalidInput
 from flowfabric.contract.execution import ExecutionInfo
 from flowfabric.contract.ids import ExecutionId
@@ -166,7 +166,7 @@ def _change(entry: Entry, infos: dict[tuple[int, str], ExecutionInfo | None]) ->
     if not entry.is_change:
         return None
     said, at_ms, partition, uuid = unpack(entry.said)
-    return told(said, at_ms, ExecutionId(f"{{fp:{partition}}}:{uuid}"), infos[partition, uuid])
+    return decode_change(said, at_ms, ExecutionId(f"{{fp:{partition}}}:{uuid}"), infos[partition, uuid])
 
 
 def _cursor(place: Place) -> str:

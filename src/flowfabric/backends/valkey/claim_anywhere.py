@@ -24,7 +24,7 @@ from flowfabric.backends.valkey import keys
 from flowfabric.backends.valkey.catalog import Route
 from flowfabric.backends.valkey.claim import KEEP_CLAIM_MIN_MS, LOOKS_MAX
 from flowfabric.backends.valkey.hints import Hints
-from flowfabric.backends.valkey.leased import REPLY_BYTES_MAX, Found, LeaseReader, best_first
+from flowfabric.backends.valkey.leased import REPLY_BYTES_MAX, LeaseReader, RankedLease, best_first
 from flowfabric.backends.valkey.store import Store
 from flowfabric.backends.wakeups import ClaimWaiter, Topic
 from flowfabric.contract import ids
@@ -301,7 +301,7 @@ class ClaimsAnywhere:
 
     async def _read_leases(self, groups: Sequence[Any]) -> tuple[Lease, ...]:
         """Read the leases of some partitions; make timers known that functions of an older version leave to us."""
-        found: list[Found] = []
+        found: list[RankedLease] = []
         for at in range(0, len(groups), _GROUP_VALUES):
             _, partition_number, due_at_ms, values = groups[at : at + _GROUP_VALUES]
             partition = self._partitions.all[int(partition_number)]

@@ -29,7 +29,7 @@ def stage(key: str, data: bytes) -> Command:
     return ("SET", key, data, "PX", STAGED_MS, "NX")
 
 
-class Prepared(msgspec.Struct):
+class CreateCall(msgspec.Struct):
     """A create, ready to be sent."""
 
     definition: ExecutionDefinition
@@ -56,10 +56,10 @@ class Call:
     __slots__ = ("keys", "members")
 
     def __init__(self) -> None:
-        self.members: list[tuple[int, Prepared]] = []
+        self.members: list[tuple[int, CreateCall]] = []
         self.keys: set[str | None] = set()
 
-    def takes(self, prepared: Prepared) -> bool:
+    def takes(self, prepared: CreateCall) -> bool:
         """Say whether a create may be part of it: what names the same execution must follow, not stand beside."""
         return (
             len(self.members) < CHUNK
@@ -67,14 +67,14 @@ class Call:
             and (prepared.idempotency is None or prepared.idempotency not in self.keys)
         )
 
-    def add(self, at: int, prepared: Prepared) -> None:
+    def add(self, at: int, prepared: CreateCall) -> None:
         """Make a create part of it."""
         self.members.append((at, prepared))
         self.keys.add(prepared.key)
         self.keys.add(prepared.idempotency)
 
 
-def calls_of(members: Iterable[tuple[int, Prepared]]) -> list[Call]:
+def calls_of(members: Iterable[tuple[int, CreateCall]]) -> list[Call]:
     """Sort creates into calls: those of one partition and route together."""
     calls: list[Call] = []
     latest: dict[tuple[int, str], Call] = {}
@@ -88,7 +88,7 @@ def calls_of(members: Iterable[tuple[int, Prepared]]) -> list[Call]:
     return calls
 
 
-def read(prepared: Prepared, item: Sequence[Any] | None) -> Outcome | None:
+def read(prepared: CreateCall, item: Sequence[Any] | None) -> Outcome | None:
     """Return the outcome of a create; None when it has to be sent again."""
     if item is None:
         return None
@@ -99,7 +99,7 @@ def read(prepared: Prepared, item: Sequence[Any] | None) -> Outcome | None:
     return None if text in AGAIN else reply.refusal(text, rest[0], rest[1:])
 
 
-def _read_answer(prepared: Prepared, answer: Sequence[Any]) -> Created:
+def _read_answer(prepared: CreateCall, answer: Sequence[Any]) -> Created:
     """Read the function's answer."""
     definition = prepared.definition
     match answer:

@@ -17,7 +17,7 @@ from flowfabric.backends.frame_pages import Pages, Place, Range, Slice, ended_at
 from flowfabric.backends.valkey.calling import Calls
 from flowfabric.backends.valkey.keys import Partition
 from flowfabric.backends.valkey.record import (
-    Packed,
+    MutableFields,
     attempt_of,
     pack,
     record_of,
@@ -79,7 +79,7 @@ async def read_attempt(
     """Read one page of an attempt's stream."""
     pages = Pages(span)
     look = _Look(calls, partition, execution_id)
-    merged = look.frames_of(attempt_index, pages.wanted(attempt_index), pages.room)
+    merged = look.frames_of(attempt_index, pages.select_frames(attempt_index), pages.room)
     head = await look.begin(attempt_index, merged)
     if head.stream is not None:
         pages.take(attempt_index, *await look.finish(merged, head.stream))
@@ -91,14 +91,14 @@ async def read_run(calls: Calls, partition: Partition, execution_id: ExecutionId
     pages = Pages(span)
     look = _Look(calls, partition, execution_id)
     index = span.after[0]
-    merged = look.frames_of(index, pages.wanted(index), pages.room)
+    merged = look.frames_of(index, pages.select_frames(index), pages.room)
     head = await look.begin(index, merged)
     latest = head.record.attempt
     if head.attempt is not None and index <= span.until[0]:
         pages.mark(head.attempt)
         if head.stream is not None and not pages.is_full:
             stream, frames = await look.finish(merged, head.stream)
-            pages.take(index, stream, frames[: pages.wanted(index).limit])
+            pages.take(index, stream, frames[: pages.select_frames(index).limit])
     last = min(latest.attempt_index, span.until[0]) if latest is not None else -1
     while latest is not None and index < last and not pages.is_full:
         batch = range(index + 1, min(index + ATTEMPTS_AT_ONCE, last) + 1)
@@ -108,7 +108,7 @@ async def read_run(calls: Calls, partition: Partition, execution_id: ExecutionId
             index = attempt.attempt_index
             pages.mark(attempt)
             if stream is not None and not pages.is_full:
-                merged = look.frames_of(index, pages.wanted(index), pages.room)
+                merged = look.frames_of(index, pages.select_frames(index), pages.room)
                 pages.take(index, *await look.finish(merged, stream))
     return pages.of_run(ended_at_ms(head.record), latest_reason(head.record))
 
@@ -226,7 +226,7 @@ class _Look:
         )
         if fields[0] is None:
             raise ExecutionNotFound(execution_id=self._execution_id)
-        packed = unpack(fields[0], Packed)
+        packed = unpack(fields[0], MutableFields)
         stream = stream_of(fields[2])
         if stream is not None:
             merged.feed(entries, _end(stream))

@@ -73,7 +73,7 @@ class Partition:
         """Name the eligible index of a route."""
         return f"{self.tag}q:{rid}"
 
-    def listed(self, state: str, rid: str | None = None) -> str:
+    def list_index(self, state: str, rid: str | None = None) -> str:
         """Name the index of the executions in a state, by creation, or of those of one route, by when they can run."""
         return f"{self.tag}l:{state}" if rid is None else f"{self.tag}l:{state}:{rid}"
 

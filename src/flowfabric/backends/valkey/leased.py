@@ -12,7 +12,7 @@ from msgspec.structs import asdict
 from flowfabric.backends.columns import lease_of
 from flowfabric.backends.valkey import keys
 from flowfabric.backends.valkey.keys import Partition
-from flowfabric.backends.valkey.record import Packed, decode_tags, unpack
+from flowfabric.backends.valkey.record import MutableFields, decode_tags, unpack
 from flowfabric.backends.valkey.store import Store
 from flowfabric.contract import limits
 from flowfabric.contract.errors import Corrupt, OutcomeUnknown, Unavailable
@@ -25,7 +25,7 @@ REPLY_BYTES_MAX: Final = limits.BODY_BATCH_MAX
 _LEASE_VALUES: Final = 8
 
 
-class Found(msgspec.Struct, frozen=True):
+class RankedLease(msgspec.Struct, frozen=True):
     """A lease, and its place in the order of work."""
 
     score: int
@@ -47,7 +47,7 @@ class LeaseReader:
         found = await asyncio.gather(*(self._repeat_in(command, partition) for partition in partitions))
         return best_first(each for batch in found for each in batch)
 
-    async def _repeat_in(self, command: LeaseClaim, partition: Partition) -> list[Found]:
+    async def _repeat_in(self, command: LeaseClaim, partition: Partition) -> list[RankedLease]:
         _, found = await self._calls.call(
             partition,
             "lease_claim",
@@ -73,20 +73,20 @@ class LeaseReader:
         )
         return await self.read(partition, found)
 
-    async def read(self, partition: Partition, values: Sequence[Any]) -> list[Found]:
+    async def read(self, partition: Partition, values: Sequence[Any]) -> list[RankedLease]:
         """Read leases as functions answer them, and the inputs that were too large to come along."""
-        found: list[Found] = []
+        found: list[RankedLease] = []
         for at in range(0, len(values), _LEASE_VALUES):
             uuid, record, definition, tags, media, data, nonce, sequence = values[at : at + _LEASE_VALUES]
             if data is None:
                 data = await self._read_input(partition, nonce)
             payload = Payload(data, media.decode())
-            packed = unpack(record, Packed)
+            packed = unpack(record, MutableFields)
             execution_id = ExecutionId(f"{partition.tag}{uuid.decode()}")
             if None in (packed.lease_id, packed.attempt_id, packed.attempt_index, packed.attempt_type):
                 raise Corrupt("a run that was leased has no lease")
             lease = lease_of(execution_id, asdict(packed), definition, decode_tags(tags), payload, sequence)
-            found.append(Found(packed.eligible_since_ms - packed.priority * 1_000_000_000_000, lease))
+            found.append(RankedLease(packed.eligible_since_ms - packed.priority * 1_000_000_000_000, lease))
         return found
 
     async def _read_input(self, partition: Partition, nonce: bytes | None) -> bytes:
@@ -101,7 +101,7 @@ class LeaseReader:
         return data
 
 
-def best_first(found: Iterable[Found]) -> tuple[Lease, ...]:
+def best_first(found: Iterable[RankedLease]) -> tuple[Lease, ...]:
     """Return the leases in the order of work."""
     ordered = sorted(found, key=lambda each: (each.score, each.lease.execution_id[-36:]))
     return tuple(each.lease for each in ordered)

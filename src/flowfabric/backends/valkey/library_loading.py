@@ -13,7 +13,7 @@ import asyncio
 from typing import Final
 
 from flowfabric.backends import reply
-from flowfabric.backends.valkey.calling import Calls, failed
+from flowfabric.backends.valkey.calling import Calls, translate_error
 from flowfabric.backends.valkey.keys import LIBRARIES
 from flowfabric.backends.valkey.library import Library
 from flowfabric.backends.valkey.wire import Answer, Client, Command, ServerError
@@ -62,7 +62,7 @@ class Loader:
             if not isinstance(answer, ServerError) or "already exists" in answer.message:
                 continue
             if answer.code not in ("NOPERM", "OOM"):
-                raise failed(answer)
+                raise translate_error(answer)
             await self._require(slot, server, answer)
 
     async def _require(self, slot: int | None, server: str, refused: ServerError) -> None:
@@ -127,6 +127,6 @@ class Registration:
                 if isinstance(answer, ServerError) and "not found" not in answer.message.lower()
             ]
             if refused:
-                raise failed(refused[0])
+                raise translate_error(refused[0])
             await self._calls.read(None, [("HDEL", LIBRARIES, name)])
         return unused

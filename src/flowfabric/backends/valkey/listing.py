@@ -17,10 +17,10 @@ from flowfabric.backends.definitions import decode_definition
 from flowfabric.backends.valkey.calling import Calls
 from flowfabric.backends.valkey.keys import Partitions
 from flowfabric.backends.valkey.live import Live
-from flowfabric.backends.valkey.merging import Merged, Place, Source
+from flowfabric.backends.valkey.merging import MergedIndex, Place, Source
 from flowfabric.backends.valkey.record import (
     FIELDS,
-    Packed,
+    MutableFields,
     Static,
     decode,
     decode_tags,
@@ -65,7 +65,9 @@ class Listing:
         command.check()
         after = _place(command.cursor) if command.cursor is not None else None
         exact = command.id_prefix is not None and len(command.id_prefix) == _UUID_LENGTH
-        merged = Merged(self._calls, [] if exact else await self._sources(command, after), command, after)
+        merged = MergedIndex(
+            self._calls, [] if exact else await self._sources(command, after), command, after
+        )
         found: list[Place] = []
         looked_at = 0
         most = RECORDS_READ_MAX if _looks_inside(command) else limits.LIST_LOOKED_AT_MAX
@@ -101,12 +103,12 @@ class Listing:
         if not states or states & _IN_NO_INDEX or places is None:
             return [Source(partition, partition.all, command, after) for partition in every]
         sources = [
-            Source(partition, partition.listed(state), command, after)
+            Source(partition, partition.list_index(state), command, after)
             for state in sorted(states - {PublicState.ACTIVE})
             for partition in every
         ]
         if places:
-            sources.append(Source.known(places, command, after))
+            sources.append(Source.of_places(places, command, after))
         return sources
 
     async def _exact(self, command: ExecutionList, after: Place | None) -> list[Place]:
@@ -121,7 +123,7 @@ class Listing:
             for partition, score in zip(every, scores, strict=True)
             if score is not None
         ]
-        return list(Source.known(places, command, after).found)
+        return list(Source.of_places(places, command, after).found)
 
     async def _matching(self, command: ExecutionList, places: Sequence[Place]) -> list[Place]:
         """Return those that pass the filters."""
@@ -197,7 +199,7 @@ def _passes(command: ExecutionList, fields: Sequence[Any]) -> bool:
     """Say whether a stored execution passes the filters; one that has been removed does not."""
     if fields[0] is None:
         return False
-    packed = unpack(fields[0], Packed)
+    packed = unpack(fields[0], MutableFields)
     if command.wanted_states and VECTORS[packed.vector].public_state not in command.wanted_states:
         return False
     static = unpack(fields[1], Static)

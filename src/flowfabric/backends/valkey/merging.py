@@ -108,7 +108,7 @@ class Source:
         self.found: deque[Place] = deque()
 
     @classmethod
-    def known(cls, places: Iterable[Place], command: ExecutionList, after: Place | None) -> Self:
+    def of_places(cls, places: Iterable[Place], command: ExecutionList, after: Place | None) -> Self:
         """Make one of places that are all known."""
         source = cls(None, "", command, after)
         source.pieces.done = True
@@ -128,7 +128,7 @@ class Source:
         )
 
 
-class Merged:
+class MergedIndex:
     """Several indexes as one."""
 
     def __init__(

@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from flowfabric.backends.valkey import durability, keys, server_check
-from flowfabric.backends.valkey.calling import ask, failed
+from flowfabric.backends.valkey.calling import ask, translate_error
 from flowfabric.backends.valkey.durability import Persistence, Promise
 from flowfabric.backends.valkey.server_check import Layout, Server
 from flowfabric.backends.valkey.wire import Address, Client, Command, Reply, ServerError, parse_url
@@ -45,7 +45,7 @@ class Target(msgspec.Struct, frozen=True):
     """The least durability of acknowledgements; None: the servers' settings count."""
 
 
-class Found(msgspec.Struct, frozen=True, kw_only=True):
+class ServerState(msgspec.Struct, frozen=True, kw_only=True):
     """The servers' version and durability."""
 
     version: str
@@ -70,7 +70,7 @@ def parse(url: str) -> Target:
     return Target(parse_url(f"{location}?{others}" if others else location), asked)
 
 
-async def inspect(client: Client, asked: Durability | None) -> Found:
+async def inspect(client: Client, asked: Durability | None) -> ServerState:
     """Ask every primary what it is and what it promises.
 
     Raises: Misuse when one of them cannot keep executions or promises less than was asked, Unavailable.
@@ -95,7 +95,7 @@ async def inspect(client: Client, asked: Durability | None) -> Found:
                 "to 8.0.6, 8.1.4 or newer",
             )
     oldest = min(servers, key=lambda server: server.version)
-    return Found(version=_version_text(oldest), promise=promise)
+    return ServerState(version=_version_text(oldest), promise=promise)
 
 
 async def read_time(client: Client) -> int:
@@ -120,7 +120,7 @@ async def agree(client: Client, partitions: PartitionCounts | None, now_ms: int)
         return server_check.check_layout(stored, partitions)
     for refused in (first, stored):
         if isinstance(refused, ServerError):
-            raise failed(refused)
+            raise translate_error(refused)
     raise Corrupt("the store does not say what it is")
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from flowfabric.backends import reply
-from flowfabric.backends.composed.overview import list_of, listed
-from flowfabric.backends.deciding import Decided
+from flowfabric.backends.composed.overview import list_of, walk_list
+from flowfabric.backends.deciding import Decider
 from flowfabric.backends.recent import Recent
 from flowfabric.backends.valkey.live import routes_of
 from flowfabric.backends.valkey.scatter import scatter
@@ -25,7 +25,7 @@ from flowfabric.contract.ids import ExecutionId, Kind, Namespace
 from flowfabric.contract.relations import FLOW_LANE
 from flowfabric.contract.states import PublicState
 from flowfabric.rules import causes as cause_rules, history as history_rules, tags as tag_rules
-from flowfabric.rules.history import Ended
+from flowfabric.rules.history import RunEnd
 
 FOUND_MAX: Final = 100_000
 """Successes that are read; the latest count when there are more."""
@@ -37,7 +37,7 @@ _FAILED: Final = (PublicState.FAILED, PublicState.EXPIRED)
 class ValkeyOverviews:
     """Counts over time, causes and tags of one store."""
 
-    def __init__(self, store: Store, decided: Decided) -> None:
+    def __init__(self, store: Store, decided: Decider) -> None:
         self._store = store
         self._decided = decided
         self._failed: Final = Recent(self._read_failures, kept_s=FAILURES_KEPT_S)
@@ -63,15 +63,15 @@ class ValkeyOverviews:
         found, is_whole = await self._tagged(list_of(command))
         return tag_rules.found_among(found, command, is_whole=is_whole)
 
-    async def _read_failures(self, wanted: ExecutionList) -> tuple[list[Ended], int]:
+    async def _read_failures(self, wanted: ExecutionList) -> tuple[list[RunEnd], int]:
         """Return the runs that failed or ran out of time, and from when on these are all."""
-        found: list[Ended] = []
-        async for info in listed(self._decided, wanted):
+        found: list[RunEnd] = []
+        async for info in walk_list(self._decided, wanted):
             if info is None:
                 return found, found[-1].completed_at_ms if found else 0
             if info.completed_at_ms is not None and info.lane != FLOW_LANE and info.failure is not None:
                 found.append(
-                    Ended(
+                    RunEnd(
                         info.execution_id, info.namespace, info.kind, None, info.completed_at_ms, info.failure
                     )
                 )
@@ -79,10 +79,10 @@ class ValkeyOverviews:
 
     async def _read_runs_with_tags(self, wanted: ExecutionList) -> tuple[list[ExecutionInfo], bool]:
         """Return the latest runs that have tags, and whether these are all."""
-        found = [info async for info in listed(self._decided, wanted)]
+        found = [info async for info in walk_list(self._decided, wanted)]
         return [info for info in found if info is not None and info.tags], None not in found
 
-    async def _read_successes(self, wanted: ExecutionHistory) -> tuple[list[Ended], int]:
+    async def _read_successes(self, wanted: ExecutionHistory) -> tuple[list[RunEnd], int]:
         """Return the runs that succeeded since an instant, and from when on these are all."""
         every, catalog = self._store.partitions.all, self._store.catalog
         most = FOUND_MAX // len(every) + 1
@@ -99,13 +99,13 @@ class ValkeyOverviews:
             "WITHSCORES",
         )
         answers = await scatter(self._store.calls, [(each, ("ZRANGE", each.done, *since)) for each in every])
-        successes: list[Ended] = []
+        successes: list[RunEnd] = []
         for partition, found in zip(every, answers, strict=True):
             for member, score in found:
                 rid, took_ms, uuid = reply.text(member).split(" ")
                 if (route := routes.get(rid)) is not None:
                     run = ExecutionId(partition.tag + uuid), Namespace(route.namespace), Kind(route.kind)
                     successes.append(
-                        Ended(*run, int(score) - int(took_ms) if took_ms else None, int(score), None)
+                        RunEnd(*run, int(score) - int(took_ms) if took_ms else None, int(score), None)
                     )
         return successes, max((int(found[-1][1]) for found in answers if len(found) == most), default=0)

@@ -10,13 +10,20 @@ import msgspec
 from flowfabric.backends.copying import KeptKey, Stamp, key_until_ms
 from flowfabric.backends.definitions import encode_definition
 from flowfabric.backends.valkey import keys
-from flowfabric.backends.valkey.calling import UNCONFIRMED, failed
+from flowfabric.backends.valkey.calling import UNCONFIRMED, translate_error
 from flowfabric.backends.valkey.catalog import Catalog
 from flowfabric.backends.valkey.encoding import packed_of
 from flowfabric.backends.valkey.frames import Header, keys_of
 from flowfabric.backends.valkey.fsck import ValkeyShelves
 from flowfabric.backends.valkey.keys import Partition
-from flowfabric.backends.valkey.record import INLINE_BYTES_MAX, Packed, PackedStream, pack, static_of, unpack
+from flowfabric.backends.valkey.record import (
+    INLINE_BYTES_MAX,
+    MutableFields,
+    PackedStream,
+    pack,
+    static_of,
+    unpack,
+)
 from flowfabric.backends.valkey.scatter import scatter
 from flowfabric.backends.valkey.store import Store
 from flowfabric.backends.valkey.wire import Command, ServerError
@@ -29,7 +36,7 @@ from flowfabric.contract.payloads import Payload
 from flowfabric.contract.states import FrameMode, LifecyclePhase
 from flowfabric.contract.stream import Frame, StreamRecord
 
-_NOTHING: Final[dict[str, Any]] = dict.fromkeys(Packed.__struct_fields__)
+_NOTHING: Final[dict[str, Any]] = dict.fromkeys(MutableFields.__struct_fields__)
 
 
 class ValkeyReceiver:
@@ -66,7 +73,7 @@ class ValkeyReceiver:
                 entry = _entry_of(uuid, definition.digest, key_until_ms(definition))
                 commands.append(("SET", partition.idempotency(hashed), entry))
             # A run is there once it has its record.
-            fields += ["v", pack(packed_of(Packed(**known), loaded.record))]
+            fields += ["v", pack(packed_of(MutableFields(**known), loaded.record))]
             commands.append(("HSET", partition.execution(uuid), *fields))
             await self._write(partition, commands)
 
@@ -78,7 +85,7 @@ class ValkeyReceiver:
             uuid: (record.last_mutation_at_ms, record.history_count, record.retention_due_at_ms)
             for (_, uuid), data in zip(places, found, strict=True)
             if data is not None
-            and (record := unpack(data, Packed)).settle_at_ms is None
+            and (record := unpack(data, MutableFields)).settle_at_ms is None
             and VECTORS[record.vector].lifecycle_phase is LifecyclePhase.TERMINAL
         }
 
@@ -145,7 +152,7 @@ class ValkeyReceiver:
         replies, is_confirmed = await self._calls.execute(partition, commands)
         for reply in replies:
             if isinstance(reply, ServerError):
-                raise failed(reply)
+                raise translate_error(reply)
         if not is_confirmed:
             raise OutcomeUnknown(UNCONFIRMED)
 

@@ -1,8 +1,8 @@
 """How an execution is stored: fields of its hash, packed as streams of MessagePack values.
 
-`Packed` is everything that changes in an execution's life, `Static` what functions need of its definition. The order
-of their fields is the stored order; the Lua code that reads and writes them is generated from here, so nothing is
-counted by hand. `decode` turns a stored execution into the contract's records.
+`MutableFields` is everything that changes in an execution's life, `Static` what functions need of its definition.
+The order of their fields is the stored order; the Lua code that reads and writes them is generated from here, so
+nothing is counted by hand. `decode` turns a stored execution into the contract's records.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ RELATED: Final = 3
 """The forms of a packed record: its first byte, in which they are told apart."""
 
 
-class Packed(msgspec.Struct, array_like=True, kw_only=True):
+class MutableFields(msgspec.Struct, array_like=True, kw_only=True):
     """Values that change (`v`). `worker_*` belong to the latest attempt and its lease; no lease: no `lease_id`.
 
     The fields from `RARE_FROM` on are stored only when one of them is set, and those from `RELATED_FROM` on only when
@@ -120,9 +120,9 @@ class Packed(msgspec.Struct, array_like=True, kw_only=True):
     settle_at_ms: int | None = None
 
 
-HEAD: Final = Packed.__struct_fields__.index("last_mutation_at_ms") + 1
-RARE_FROM: Final = Packed.__struct_fields__.index("retry_count")
-RELATED_FROM: Final = Packed.__struct_fields__.index("flow_id")
+HEAD: Final = MutableFields.__struct_fields__.index("last_mutation_at_ms") + 1
+RARE_FROM: Final = MutableFields.__struct_fields__.index("retry_count")
+RELATED_FROM: Final = MutableFields.__struct_fields__.index("flow_id")
 COUNTERS: Final = ("retry_count", "reclaim_count", "replay_count")
 """Rare fields that are 0 instead of None."""
 
@@ -180,7 +180,7 @@ class PackedAttempt(msgspec.Struct, array_like=True, kw_only=True):
 
 
 class PackedEvent(msgspec.Struct, array_like=True, kw_only=True):
-    """An entry of the lease history (`e<n>`). Its last five fields are in `Packed` in the same order."""
+    """An entry of the lease history (`e<n>`). Its last five fields are in `MutableFields` in the same order."""
 
     at_ms: int
     name: LeaseEventName
@@ -283,7 +283,7 @@ def unpack(data: bytes, record: type[T]) -> T:
         decoder = _DECODERS[record] = msgspec.msgpack.Decoder(record)
         _HEADERS[record] = _header(len(record.__struct_fields__))
     header = _HEADERS[record]
-    if record is Packed:
+    if record is MutableFields:
         header = _FORM_HEADERS.get(data[:1], header)
     try:
         return decoder.decode(header + data)
@@ -292,7 +292,7 @@ def unpack(data: bytes, record: type[T]) -> T:
 
 
 def pack(record: msgspec.Struct) -> bytes:
-    """Encode a record as functions read it (a `Packed` always with all fields)."""
+    """Encode a record as functions read it (a `MutableFields` always with all fields)."""
     return msgspec.msgpack.encode(record)[len(_header(len(record.__struct_fields__))) :]
 
 
@@ -351,7 +351,7 @@ def failure_of(data: bytes | None) -> Failure | None:
     return Failure(failure_class=found.failure_class, category=found.category, message=found.message)
 
 
-def attempt_of(packed: Packed, failure: bytes | None) -> AttemptRecord | None:
+def attempt_of(packed: MutableFields, failure: bytes | None) -> AttemptRecord | None:
     """Return the latest attempt of a run."""
     return columns.attempt_of(asdict(packed), failure_of(failure)) if packed.attempt_id is not None else None
 
@@ -374,7 +374,7 @@ def stream_of(data: bytes | None, document: bytes | None = None) -> StreamRecord
     return StreamRecord(**asdict(unpack(data, PackedStream)), document=msgspec.Raw(document or b"{}"))
 
 
-def record_of(packed: Packed, fields: Sequence[bytes | None]) -> ExecutionRecord:
+def record_of(packed: MutableFields, fields: Sequence[bytes | None]) -> ExecutionRecord:
     """Build the contract's record; `fields` are those of `FIELDS` from `t` on."""
     tags, failure, attempt_failure, cancel, progress, replays, grant, detail = fields
     cancelled = unpack(cancel, PackedCancel) if cancel else None
@@ -400,5 +400,5 @@ def decode(fields: Sequence[bytes | None]) -> Loaded | None:
         return None
     if fields[2] is None:
         raise Corrupt("a run has no definition")
-    packed = unpack(fields[0], Packed)
+    packed = unpack(fields[0], MutableFields)
     return Loaded(decode_definition(fields[2], packed.created_at_ms), record_of(packed, fields[3:]))

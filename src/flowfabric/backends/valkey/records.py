@@ -13,13 +13,21 @@ from typing import Any, Final
 
 import msgspec
 
-from flowfabric.backends.pending_changes import Change, Committed, Found
+from flowfabric.backends.pending_changes import Change, CommitResult, LoadedRuns
 from flowfabric.backends.valkey.calling import Calls
 from flowfabric.backends.valkey.documents import Documents, changes_of
 from flowfabric.backends.valkey.encoding import answers_of, fields_of, packed_of
 from flowfabric.backends.valkey.fairness import ask_places
 from flowfabric.backends.valkey.keys import Partition, Partitions
-from flowfabric.backends.valkey.record import FIELDS, Packed, Static, decode, pack, superseded_of, unpack
+from flowfabric.backends.valkey.record import (
+    FIELDS,
+    MutableFields,
+    Static,
+    decode,
+    pack,
+    superseded_of,
+    unpack,
+)
 from flowfabric.backends.valkey.wire import Command
 from flowfabric.contract import ids
 from flowfabric.contract.attempt import AttemptRecord
@@ -56,7 +64,7 @@ class ValkeyRecords:
         execution_ids: Sequence[ExecutionId],
         attempt_ids: Collection[AttemptId],
         wants: Collection[Wanted],
-    ) -> Found:
+    ) -> LoadedRuns:
         """Read executions, these documents beside each, and superseded ones of these attempts of the first."""
         partition = self._partitions.of(execution_ids[0])
         keys = [partition.execution(execution_uuid(each)) for each in execution_ids]
@@ -83,7 +91,7 @@ class ValkeyRecords:
             versions[execution_id] = _Version(execution_id, fields[0], rid, commits or b"0")
         known = {each.record.attempt.attempt_id for each in executions.values() if each.record.attempt}
         former = {each: await self._former(execution_ids[0], each) for each in set(attempt_ids) - known}
-        return Found(
+        return LoadedRuns(
             now_ms=now_ms,
             loaded=executions,
             versions=versions,
@@ -128,20 +136,20 @@ class ValkeyRecords:
             superseded_of(attempt, failure), answered=answers_of(execution_id, answers)
         )
 
-    async def commit(self, changes: Sequence[Change], valid_until_ms: int) -> Committed:
+    async def commit(self, changes: Sequence[Change], valid_until_ms: int) -> CommitResult:
         """Write all changes, or none when an execution is not as it was read or that instant has passed."""
         if not changes:
-            return Committed(is_done=True)
+            return CommitResult(is_done=True)
         partition = self._partitions.of(changes[0].version.execution_id)
         if all(change.after is None for change in changes):
             await self._calls.confirm(partition)
-            return Committed(is_done=True)
+            return CommitResult(is_done=True)
         versions: list[_Version] = [change.version for change in changes]
         payloads: list[str] = []
         documents: set[str] = set()
         given: list[str | bytes | int] = []
         for change, version in zip(changes, versions, strict=True):
-            before = unpack(version.packed, Packed)
+            before = unpack(version.packed, MutableFields)
             if change.clear_result and before.result:
                 payloads.append(partition.payload(before.result))
             after = change.after
@@ -171,9 +179,9 @@ class ValkeyRecords:
             for rid, score in zip(heads[::2], heads[1::2], strict=True):
                 await self._calls.effects.head(partition, rid.decode(), score)
         if not packed:
-            return Committed(is_done=done == 1)
+            return CommitResult(is_done=done == 1)
         commits = b"%d" % (int(versions[0].commits) + 1)
-        return Committed(
+        return CommitResult(
             is_done=True, version=msgspec.structs.replace(versions[0], packed=packed, commits=commits)
         )
 
@@ -182,7 +190,7 @@ class ValkeyRecords:
         return await ask_places(self._calls, wanted)
 
     @contextlib.asynccontextmanager
-    async def locked(self, execution_ids: Sequence[ExecutionId]) -> AsyncGenerator[ValkeyRecords]:
+    async def lock(self, execution_ids: Sequence[ExecutionId]) -> AsyncGenerator[ValkeyRecords]:
         """Keep others from committing to executions meanwhile."""
         partition = self._partitions.of(execution_ids[0])
         holder = ids.mint_uuid()

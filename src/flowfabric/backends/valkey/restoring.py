@@ -14,9 +14,9 @@ from typing import Final
 
 import msgspec
 
-from flowfabric.backends.migrations import Kept
+from flowfabric.backends.migrations import EarlierStore
 from flowfabric.backends.valkey import keys, opening, server_check
-from flowfabric.backends.valkey.calling import ask, failed
+from flowfabric.backends.valkey.calling import ask, translate_error
 from flowfabric.backends.valkey.keys import Partitions
 from flowfabric.backends.valkey.wire import (
     Address,
@@ -53,7 +53,7 @@ async def is_made(url: str) -> bool:
         await client.close()
 
 
-async def look_at_older(url: str) -> Kept | None:
+async def look_at_older(url: str) -> EarlierStore | None:
     """Return what an earlier version made, which opening it would upgrade. Nothing is written.
 
     Raises: Misuse, Corrupt, Unavailable.
@@ -69,7 +69,7 @@ async def look_at_older(url: str) -> Kept | None:
             executions += await ask(client, ("ZCARD", partition.all), partition.slot)
     finally:
         await client.close()
-    return Kept(
+    return EarlierStore(
         format=layout.layout,
         becomes=server_check.LAYOUT,
         executions=executions,
@@ -88,20 +88,20 @@ async def restore(
     target = opening.parse(url)
     async with AsyncExitStack() as stack:
 
-        async def opened(address: Address) -> Client:
+        async def open_store(address: Address) -> Client:
             client = await connect(address, timeout_s=TIMEOUT_S)
             stack.push_async_callback(client.close)
             return client
 
-        client = await opened(target.address)
+        client = await open_store(target.address)
         await opening.inspect(client, target.durability)
         if await _has_meta(client):
             raise _store_exists_error(target.address)
         sources: list[Client] = []
         for copy in copies:
             address = parse_url(copy)
-            number = await _database(await opened(address), target.address.database)
-            sources.append(await opened(msgspec.structs.replace(address, database=number)))
+            number = await _database(await open_store(address), target.address.database)
+            sources.append(await open_store(msgspec.structs.replace(address, database=number)))
         described = [source for source in sources if await _has_meta(source)]
         if len(described) != 1:
             raise Misuse(
@@ -167,7 +167,7 @@ def _restore_error(error: ServerError) -> Exception:
             "the store's server is older than the valkey-server here that read the backup",
             next="name one of the same version in FLOWFABRIC_VALKEY_SERVER",
         )
-    return failed(error)
+    return translate_error(error)
 
 
 def _store_exists_error(address: Address) -> Misuse:

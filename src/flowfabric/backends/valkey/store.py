@@ -21,7 +21,7 @@ from flowfabric.backends.valkey.catalog import Catalog
 from flowfabric.backends.valkey.durability import confirmation
 from flowfabric.backends.valkey.keys import Partitions
 from flowfabric.backends.valkey.library_loading import Loader, Registration
-from flowfabric.backends.valkey.opening import Found, Target
+from flowfabric.backends.valkey.opening import ServerState, Target
 from flowfabric.backends.valkey.server_check import Layout
 from flowfabric.backends.valkey.wire import Client, connect
 from flowfabric.backends.wakeups import Wakeups, deliver
@@ -40,7 +40,7 @@ class Store:
         self,
         target: Target,
         client: Client,
-        found: Found,
+        found: ServerState,
         layout: Layout,
         clock: ManualClock | None,
         retention_ms: int,

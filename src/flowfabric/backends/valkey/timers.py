@@ -17,7 +17,7 @@ from flowfabric.backends import reply
 from flowfabric.backends.valkey import keys
 from flowfabric.backends.valkey.hints import Hints
 from flowfabric.backends.valkey.keys import Partition
-from flowfabric.backends.valkey.record import Packed, unpack
+from flowfabric.backends.valkey.record import MutableFields, unpack
 from flowfabric.backends.valkey.store import Store
 from flowfabric.backends.valkey.sweep import Sweep
 from flowfabric.backends.valkey.watch import Watch
@@ -209,7 +209,7 @@ def _due(tag: str, uuid: str, record: Any, now_ms: int) -> Due | None:
     """Return a run's due timer; None when it has just changed, or its index entry is wrong and left to fsck."""
     if record is None:
         return None
-    packed = unpack(record, Packed)
+    packed = unpack(record, MutableFields)
     if packed.due_kind is None or packed.due_at_ms is None or packed.due_at_ms > now_ms:
         return None
     return Due(

@@ -17,7 +17,7 @@ import msgspec
 from flowfabric.backends import holders, reply
 from flowfabric.backends.definitions import decode_document
 from flowfabric.backends.valkey import keys, server_check
-from flowfabric.backends.valkey.calling import Calls, ask, failed
+from flowfabric.backends.valkey.calling import Calls, ask, translate_error
 from flowfabric.backends.valkey.keys import Partition, Partitions
 from flowfabric.backends.valkey.library import PREFIX
 from flowfabric.backends.valkey.library_loading import REGISTER_EVERY_S
@@ -104,7 +104,7 @@ async def _look(client: Client) -> tuple[bool, list[int]]:
         repeatable=True,
     )
     if isinstance(libraries, ServerError):
-        raise failed(libraries)
+        raise translate_error(libraries)
     named = libraries.items() if isinstance(libraries, dict) else ()
     named_ms = [int(reply.text(at_ms)) for name, at_ms in named if not reply.text(name).startswith(PREFIX)]
     # A server that does not tell who listens has only what processes say.

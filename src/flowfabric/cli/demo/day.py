@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from flowfabric import backends
 from flowfabric.backends.clock import ManualClock
-from flowfabric.cli.demo.shop import QUESTION, TURNS, USUAL, answered, chance
+from flowfabric.cli.demo.shop import QUESTION, TURNS, USUAL, chance, model_answer
 from flowfabric.contract.attempt import AttemptWriteLog, LogLine
 from flowfabric.contract.backend import Backend
 from flowfabric.contract.execution import ExecutionComplete, ExecutionCreate, ExecutionFail
@@ -130,7 +130,7 @@ class _Day:
         for number, turn in enumerate(TURNS):
             began_ms = self.clock.now_ms()
             yield began_ms + chance.uniform(1_500, 14_000)
-            payload = Payload(json.dumps(answered(number, QUESTION)).encode())
+            payload = Payload(json.dumps(model_answer(number, QUESTION)).encode())
             await self.keep(lease, StepDone(name=turn.name, payload=payload, started_at_ms=began_ms))
         await self.complete(lease, TURNS[-1].answer)
 

@@ -56,7 +56,7 @@ TURNS: Final = (
 QUESTION: Final = "Which suppliers could deliver 400 oak tables by March?"
 
 
-def answered(number: int, question: str) -> dict[str, Any]:
+def model_answer(number: int, question: str) -> dict[str, Any]:
     """Return a model's answer at a turn, as its interface would."""
     turn = TURNS[number]
     read, wrote = 900 + 1_400 * number + chance.randrange(300), 90 + 4 * len(turn.answer)
@@ -73,7 +73,7 @@ def answered(number: int, question: str) -> dict[str, Any]:
 async def think(number: int, question: str, seconds: float) -> dict[str, Any]:
     """Ask a model."""
     await asyncio.sleep(seconds)
-    return answered(number, question)
+    return model_answer(number, question)
 
 
 async def work(seconds: float, value: Any = None) -> Any:

@@ -30,7 +30,7 @@ from flowfabric.backends.composed.limits.denials import count_held, deny
 from flowfabric.backends.composed.limits.gates import POLL_S, Gates, StoreClaim
 from flowfabric.backends.composed.limits.implied import ImpliedLimits
 from flowfabric.backends.composed.limits.lines import Lines, Spawn
-from flowfabric.backends.deciding import Decided
+from flowfabric.backends.deciding import Decider
 from flowfabric.contract import limits
 from flowfabric.contract.errors import FlowFabricError
 from flowfabric.contract.gates import GATE
@@ -55,7 +55,7 @@ HANDED_BACK_WITHIN_S: Final = 5.0
 Denials = dict[ExecutionId, Denial]
 
 
-class Admitted(NamedTuple):
+class RunLimits(NamedTuple):
     """The limits of a run that this process has admitted."""
 
     book: str
@@ -77,9 +77,9 @@ class Admission:
 
     def __init__(
         self,
-        decided: Decided,
+        decided: Decider,
         name: str,
-        admitted: OrderedDict[ExecutionId, Admitted],
+        admitted: OrderedDict[ExecutionId, RunLimits],
         with_implied: set[str],
         spawn: Spawn,
     ) -> None:
@@ -116,11 +116,11 @@ class Admission:
         """Lease runs, and return the admitted ones."""
         asking = self._claim_ids.ask(command)
         if self._lines.joined:
-            await self._lines.settled()
+            await self._lines.wait_settled()
         began = time.monotonic()
         if self._gates or self._gates.granted:
             command.check()
-            await self.book.settled()  # earlier releases make room for this claim
+            await self.book.wait_settled()  # earlier releases make room for this claim
             if command.claim_id in self._gates.granted and (leases := await self._repeat(command)):
                 return LeasesClaimed(leases=leases)
             return await self._claim_until_admitted(store_claim, command, asking, began, None)
@@ -270,7 +270,7 @@ class Admission:
     def _note_admitted(self, pending: _Pending, denials: Denials) -> tuple[Lease, ...]:
         for execution_id, run in pending.runs.items():
             if execution_id not in denials:
-                self._admitted[execution_id] = Admitted(self._name, run.needs)
+                self._admitted[execution_id] = RunLimits(self._name, run.needs)
         while len(self._admitted) > ADMITTED_MAX:  # other processes have ended them
             self._admitted.popitem(last=False)
         now = time.monotonic()
@@ -306,7 +306,7 @@ class Admission:
         self._lines.close()
         if self.book.has_releases:
             self.book.flush()
-            self._spawn(self.book.settled())
+            self._spawn(self.book.wait_settled())
 
 
 async def _is_all_admitted(pending: _Pending) -> bool:

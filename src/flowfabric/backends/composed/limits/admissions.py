@@ -9,8 +9,8 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Final
 
-from flowfabric.backends.composed.limits.admission import Admission, Admitted
-from flowfabric.backends.deciding import Decided
+from flowfabric.backends.composed.limits.admission import Admission, RunLimits
+from flowfabric.backends.deciding import Decider
 from flowfabric.contract import gates
 from flowfabric.contract.errors import FlowFabricError
 from flowfabric.contract.execution import ExecutionReadInfo
@@ -46,10 +46,10 @@ class _Ending:
 class Admissions:
     """One `Admission` for each namespace in use."""
 
-    def __init__(self, decided: Decided) -> None:
+    def __init__(self, decided: Decider) -> None:
         self._decided: Final = decided
         self._by_book: Final[OrderedDict[str, Admission]] = OrderedDict()
-        self._admitted: Final[OrderedDict[ExecutionId, Admitted]] = OrderedDict()
+        self._admitted: Final[OrderedDict[ExecutionId, RunLimits]] = OrderedDict()
         self._with_implied: Final[set[str]] = set()
         self._background: Final[set[asyncio.Task[None]]] = set()
         self._endings: Final[set[asyncio.Future[None]]] = set()
@@ -85,12 +85,12 @@ class Admissions:
         """Surround the end of a lease and its `ended`: the run's new state is readable before its release is queued."""
         return _Ending(self._endings)
 
-    async def settled(self) -> None:
+    async def wait_settled(self) -> None:
         """Wait a while for the leases that are ending."""
         if self._endings:
             await asyncio.wait(self._endings, timeout=ENDED_WITHIN_S)
 
-    async def ended(
+    async def note_end(
         self,
         execution_id: ExecutionId,
         lease_epoch: int | None,

@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from flowfabric.backends.composed.hiding import create_hidden
-from flowfabric.backends.deciding import Asked, Decided
+from flowfabric.backends.deciding import Decider, DecisionRequest
 from flowfabric.contract import limits
 from flowfabric.contract.documents import DocumentKind, Wanted
 from flowfabric.contract.errors import ExecutionNotFound, FlowFabricError, OutcomeUnknown, Refused, own_copy
@@ -152,7 +152,7 @@ class SharedBook:
     """One book, shared by the callers of this process."""
 
     def __init__(
-        self, decided: Decided, name: str, observe: Callable[[Rooms, tuple[Call, ...]], None]
+        self, decided: Decider, name: str, observe: Callable[[Rooms, tuple[Call, ...]], None]
     ) -> None:
         """`observe` gets the room in limits, and the runs called from lines, after each decision."""
         self._decided: Final = decided
@@ -208,7 +208,7 @@ class SharedBook:
         """Whether releases are not committed yet."""
         return Release in map(type, (*self._batch, *self._queue))
 
-    async def settled(self) -> None:
+    async def wait_settled(self) -> None:
         """Wait for the decisions that are under way."""
         if self._serving is not None:
             with suppress(FlowFabricError):  # their callers get the error
@@ -259,10 +259,12 @@ class SharedBook:
             self._loading.note(decision)
             return decision
 
-        def question() -> Asked:
+        def question() -> DecisionRequest:
             keeps = tuple(wants) if is_remembered else ()
             follows = partial(self._loading.follows, is_remembered=is_remembered)
-            return Asked(execution_id, None, decide, wants=tuple(wants), keeps=keeps, follows=follows)
+            return DecisionRequest(
+                execution_id, None, decide, wants=tuple(wants), keeps=keeps, follows=follows
+            )
 
         execution_id = book_id(self._name, self._decided.home.partitions)
         try:

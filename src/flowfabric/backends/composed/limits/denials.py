@@ -7,14 +7,14 @@ from contextlib import suppress
 
 import msgspec
 
-from flowfabric.backends.deciding import Decided
+from flowfabric.backends.deciding import Decider
 from flowfabric.contract.budget import HardBreach, UsageApplied
 from flowfabric.contract.conditions import Single
 from flowfabric.contract.errors import Refused
 from flowfabric.contract.execution import ExecutionDelay, ExecutionFail
 from flowfabric.contract.lease import Lease
 from flowfabric.contract.limit import Held, HeldBy
-from flowfabric.contract.limit_words import told
+from flowfabric.contract.limit_words import describe_hold
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.states import FailureClass
 from flowfabric.contract.suspension import REJECTION_FAILS, Suspend, SuspensionReason, WaitpointCreate
@@ -22,7 +22,7 @@ from flowfabric.rules.admission import Denial
 from flowfabric.rules.undo_claim import turn_back
 
 
-async def deny(decided: Decided, lease: Lease, denial: Denial) -> bool:
+async def deny(decided: Decider, lease: Lease, denial: Denial) -> bool:
     """End the lease of a denied run; if that fails, it expires. Return whether the run went back to wait."""
     with suppress(Refused):
         for each in denial.held:
@@ -49,23 +49,23 @@ async def deny(decided: Decided, lease: Lease, denial: Denial) -> bool:
     return False
 
 
-async def _fail(decided: Decided, lease: Lease, held: Held) -> None:
+async def _fail(decided: Decider, lease: Lease, held: Held) -> None:
     await decided.stores["execution"].fail(
         ExecutionFail(
             execution_id=lease.execution_id,
             fence=lease.fence,
             failure_class=FailureClass.PERMANENT,
             category=HeldBy.BUDGET.value,
-            message=told(held),
+            message=describe_hold(held),
         )
     )
 
 
-async def _ask(decided: Decided, lease: Lease, held: Held) -> None:
+async def _ask(decided: Decider, lease: Lease, held: Held) -> None:
     """Suspend a run until a person has raised the limit and approved."""
     key = f"budget {held.name}: {held.maximum} {held.dimension}"
     store = decided.stores["suspension"]
-    about = Payload(msgspec.json.encode(f"{told(held)}. Raise the limit, then approve."))
+    about = Payload(msgspec.json.encode(f"{describe_hold(held)}. Raise the limit, then approve."))
     await store.create_waitpoint(
         WaitpointCreate(execution_id=lease.execution_id, fence=lease.fence, key=key, about=about)
     )

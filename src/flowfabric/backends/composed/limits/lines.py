@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Final
 
 from flowfabric.backends.composed.limits.book import SharedBook
-from flowfabric.backends.deciding import Decided
+from flowfabric.backends.deciding import Decider
 from flowfabric.contract.errors import ExecutionNotFound, FlowFabricError
 from flowfabric.contract.limit import Waiter
 from flowfabric.rules import limit_lines
@@ -30,7 +30,7 @@ Spawn = Callable[[Coroutine[None, None, None]], asyncio.Task[None]]
 class Lines:
     """The lines of one book."""
 
-    def __init__(self, decided: Decided, book: SharedBook, spawn: Spawn) -> None:
+    def __init__(self, decided: Decider, book: SharedBook, spawn: Spawn) -> None:
         self._decided: Final = decided
         self._book: Final = book
         self._spawn: Final = spawn
@@ -42,9 +42,9 @@ class Lines:
         self.joined = 0
         """How many runs this process has put into lines."""
 
-    async def settled(self) -> None:
+    async def wait_settled(self) -> None:
         """Wait a while until the runs are awake that earlier releases have made room for."""
-        await self._book.settled()
+        await self._book.wait_settled()
         until = time.monotonic() + CALLED_WITHIN_S
         # A run that has left makes room for another call.
         while self._calling and (left_s := until - time.monotonic()) > 0:
@@ -79,7 +79,7 @@ class Lines:
 
     async def _call(self, calls: Sequence[limit_lines.Call]) -> None:
         found = await asyncio.gather(*map(self._wake, calls))
-        if gone := limit_lines.gone(calls, found):
+        if gone := limit_lines.find_leavers(calls, found):
             with suppress(FlowFabricError):  # the timers make up for it
                 await self._book.decide(lambda book: release_called(book, gone))
 

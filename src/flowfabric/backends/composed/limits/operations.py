@@ -103,7 +103,7 @@ def _on_existing(rule: Callable[[Book, Any], Any]) -> Operate:
     """Return an operation that reads or changes an existing limit."""
 
     async def decide(decided: Engine, command: Any) -> Any:
-        await decided.admissions.settled()
+        await decided.admissions.wait_settled()
         return await _decide(decided, command, lambda book: rule(book, command), *_EVERYTHING)
 
     return decide
@@ -128,7 +128,7 @@ def _list_with(rule: Callable[[Book], Any], page: Callable[[Any], Any]) -> Opera
     """Return the operation that lists the limits of a namespace."""
 
     async def read(decided: Engine, command: Any) -> Any:
-        await decided.admissions.settled()
+        await decided.admissions.wait_settled()
         shared = decided.admissions.of(command.namespace).book
         try:
             return page(await shared.decide(rule, (*_EVERYTHING, INDEX_KEY), creates=False))

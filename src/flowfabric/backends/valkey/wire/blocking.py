@@ -146,7 +146,7 @@ class BlockingConnection:
                 if node is not None and node.endpoint == self._endpoint:
                     self._topology.lost_role(node, self._reason)
         elif error.code == "MOVED":
-            self._topology.moved(*redirect)
+            self._topology.note_move(*redirect)
         else:
             self._ask = redirect[1]
 

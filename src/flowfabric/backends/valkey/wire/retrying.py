@@ -164,7 +164,7 @@ class Call:
         if redirect is not None:
             slot, endpoint = redirect
             if error.code == "MOVED":
-                self._topology.moved(slot, endpoint)
+                self._topology.note_move(slot, endpoint)
             else:
                 self._ask = endpoint
             if self._redirects <= REDIRECTS_AT_ONCE:

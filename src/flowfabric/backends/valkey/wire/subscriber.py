@@ -170,7 +170,7 @@ class Subscriber:
             return
         redirect = read_redirect(error, answered) if error.code == "MOVED" else None
         if redirect is not None:
-            self._topology.moved(*redirect)
+            self._topology.note_move(*redirect)
         else:
             self._topology.request_refresh()
         if error.code not in NOT_EXECUTED:
@@ -342,7 +342,7 @@ class _Line:
         channel.is_sent = True
         group = self._subscription(b"ssubscribe", channel.name)
 
-        def answered(future: asyncio.Future[list[Answer]]) -> None:
+        def on_reply(future: asyncio.Future[list[Answer]]) -> None:
             if future.cancelled() or channel.line is not self or not channel.is_sent:
                 _forget(future)
             elif (error := future.exception()) is not None:
@@ -359,21 +359,21 @@ class _Line:
                 self._backoff.reset()
                 self._owner.on_confirmed(channel)
 
-        group.future.add_done_callback(answered)
+        group.future.add_done_callback(on_reply)
         connection.send(group)
 
     def _greet(self, connection: Connection) -> None:
         deadline = self._loop.time() + self._ping_every_s
         group = Group(_GREET, 1, deadline, self._loop.create_future())
 
-        def answered(future: asyncio.Future[list[Answer]]) -> None:
+        def on_reply(future: asyncio.Future[list[Answer]]) -> None:
             if future.cancelled() or future.exception() is not None:
                 return
             (hello,) = future.result()
             if isinstance(hello, dict) and hello.get(b"role", b"master") != b"master":
                 connection.abort("the server has become a replica")
 
-        group.future.add_done_callback(answered)
+        group.future.add_done_callback(on_reply)
         connection.send(group)
 
     def _take_push(self, message: list[Reply]) -> None:

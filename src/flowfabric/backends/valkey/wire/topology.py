@@ -107,7 +107,7 @@ class Topology:
         """Return the node at this place, which may be one the view does not know."""
         return self._nodes.get(endpoint.name) or self._new_node(endpoint)
 
-    def moved(self, slot: int, endpoint: Endpoint) -> None:
+    def note_move(self, slot: int, endpoint: Endpoint) -> None:
         """Take a server's word that the slot is served there, and look at the whole again."""
         if self.is_closed:
             return
