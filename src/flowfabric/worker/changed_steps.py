@@ -26,7 +26,7 @@ from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.relations import called_by, end_key
 from flowfabric.contract.step import NOTE, StepDone, StepInfo
 from flowfabric.worker.journal import StoredJournal, tried_name
-from flowfabric.worker.step_records import name_came
+from flowfabric.worker.step_records import is_budget_question, name_came
 from flowfabric.worker.task_output import TaskLog
 
 if TYPE_CHECKING:
@@ -148,7 +148,7 @@ def _is_handlers(step: StepInfo) -> bool:
     """Say whether the handler has named an entry, and not the engine."""
     name = step.name
     is_ours = name.endswith((_QUESTION, _FORMER)) or called_by(name) is not None or ": tell " in name
-    return not (step.is_note or is_ours)
+    return not (step.is_note or is_ours or is_budget_question(name))
 
 
 async def asks_later(steps: Steps) -> bool:
