@@ -10,7 +10,9 @@ from typing import Any
 from flowfabric.contract import limits
 from flowfabric.contract.errors import Refused
 from flowfabric.contract.execution import ExecutionDescribe, ExecutionList
+from flowfabric.contract.relations import UNDOES_TAG
 from flowfabric.contract.states import PublicState
+from flowfabric.contract.versions import version_of
 from tests.simulator.history import History
 from tests.simulator.loop import now, pause
 
@@ -66,7 +68,18 @@ async def watch_queues(cluster: Any) -> None:
 
 
 def _fits(claim: Any, info: Any) -> bool:
-    return claim.namespace == info.namespace and info.lane in claim.lanes and info.kind in claim.kinds
+    """Whether a claim has to take a run. An undoing may wait for another version, and a retired one leaves new runs."""
+    version = version_of(claim.worker_instance)
+    is_open = not (
+        info.version or UNDOES_TAG in info.tags or History.current.requested("worker.retire_version")
+    )
+    is_of_version = version in (None, info.version) or is_open
+    return (
+        is_of_version
+        and claim.namespace == info.namespace
+        and info.lane in claim.lanes
+        and info.kind in claim.kinds
+    )
 
 
 async def _is_free(backend: Any, run: str) -> bool:
