@@ -143,7 +143,11 @@ class Pages:
         `stream` must not be older than the frames, or what was removed meanwhile would go unsaid.
         """
         after = self.select_frames(attempt_index).after
-        self.trimmed |= after < (stream.trimmed_ms, stream.trimmed_seq) and stream.trimmed_ms > 0
+        has_gap = after < (stream.trimmed_ms, stream.trimmed_seq) and stream.trimmed_ms > 0
+        if has_gap and any(frame.frame_type != ATTEMPT_STARTED for frame in self.frames):
+            self._bytes = PAGE_BYTES_MAX  # a gap comes before the first frame of its page
+            return
+        self.trimmed |= has_gap
         is_empty = True
         for frame in frames:
             is_empty = False

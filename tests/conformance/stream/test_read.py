@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from flowfabric.contract import limits
 from flowfabric.contract.errors import InvalidInput, InvalidOffset
@@ -207,6 +208,20 @@ async def test_what_was_trimmed_is_told_once_over_a_run(world: World) -> None:
     assert (first.trimmed, len(first.frames)) == (True, 1), "the marker of the attempt"
     second = await world.stream.tail(lease.execution_id, after=first.next_cursor)
     assert (second.trimmed, second.frames) == (False, ())
+
+
+async def test_a_gap_comes_before_the_first_frame_of_its_page(world: World) -> None:
+    """A page ends where a later attempt has lost frames, so the reader knows the gap's place."""
+    policies = replace(retrying(delay_ms=0), stream_policy=StreamPolicy(retention_maxlen=2))
+    lease = await world.leased(policy=policies)
+    await world.stream.append(lease, frames=(frame(1),))
+    await world.execution.fail(lease)
+    await world.advance(0)
+    await world.stream.append(await world.claim_one(), frames=(frame(1), frame(2), frame(3)))
+    first = await world.stream.tail(lease.execution_id)
+    second = await world.stream.tail(lease.execution_id, after=first.next_cursor)
+    assert (first.trimmed, [each.sequence for each in first.frames]) == (False, [0, 1, 0])
+    assert (second.trimmed, [each.sequence for each in second.frames]) == (True, [2, 3])
 
 
 MALFORMED_CURSORS = ["", "-", "+", "x", "1-", "-1", "1-2-3", "01-1", "1 - 2", "1" * 30, "\u0661-1", "0:1-2"]
