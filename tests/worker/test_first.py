@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -346,6 +346,26 @@ async def test_a_branch_that_goes_on_beside_an_unread_failure_does_not_answer_it
 
     await outcome(await start(ff, body))
     assert called == {"flaky": 2, "later": 1}
+
+
+async def in_a_group(part: Coroutine[Any, Any, Any]) -> Any:
+    async with asyncio.TaskGroup() as group:
+        group.create_task(part)
+
+
+@pytest.mark.parametrize("branch", [asyncio.gather, asyncio.create_task, in_a_group])
+async def test_a_branch_that_starts_after_a_caught_failure_answers_it(ff: Lab, branch: Any) -> None:
+    """The fallback has run, so the next attempt must not try the first choice again."""
+
+    async def body(ctx: Context) -> Any:
+        with pytest.raises(StepFailed):
+            await ctx.step("choice", work, "choice", -1, 1)
+        await branch(ctx.step("fallback", work, "fallback", 1))
+        if not ctx.attempt:
+            raise RuntimeError("something else")
+
+    await outcome(await start(ff, body))
+    assert called == {"choice": 1, "fallback": 1}
 
 
 async def in_a_block(part: Awaitable[Any]) -> Any:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
+from contextvars import ContextVar
+from typing import Any, Final
 
 import msgspec
 
@@ -35,6 +36,10 @@ class _OpenFailure(msgspec.Struct, frozen=True):
     """The task that got it."""
 
 
+_KNOWN: Final = ContextVar[tuple[_OpenFailure, ...]]("known_failures", default=())
+"""The failures that a task has got. Branches that it starts afterwards inherit them."""
+
+
 class Failures:
     """The failures of one start of a handler. Belongs to the worker's event loop."""
 
@@ -58,7 +63,8 @@ class Failures:
 
     def give(self, name: str) -> None:
         """Note that the current task gets a failure."""
-        self._open.append(_OpenFailure(name, asyncio.current_task()))
+        self._open.append(failure := _OpenFailure(name, asyncio.current_task()))
+        _KNOWN.set((*(each for each in _KNOWN.get() if each in self._open), failure))
 
     def go_on(self) -> None:
         """Note that the current task gets a result. A step that it begins at once answers no other task."""
@@ -72,7 +78,10 @@ class Failures:
     def answer(self) -> None:
         """Note that the current task begins a step or wait. That answers each failure that the task can know of."""
         if self._open:
-            self._open = [each for each in self._open if not self._is_known_here(each.task)]
+            known = _KNOWN.get()
+            self._open = [
+                each for each in self._open if not (each in known or self._is_known_here(each.task))
+            ]
 
     def _is_known_here(self, failed: asyncio.Task[Any] | None) -> bool:
         task = asyncio.current_task()
