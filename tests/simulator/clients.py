@@ -365,7 +365,7 @@ class NamespaceOperator:
             tasks.app(1).tasks["simple"],
             f"{chance.choice([2, 3, 5])}s",
             name="tick",
-            arguments={"plan": [{"do": "step", "name": "tick", "seconds": chance.choice([0, 1, 4])}]},
+            arguments={"plan": [{"do": "step", "name": "tick", "seconds": chance.choice([0, 1, 4, 6, 6])}]},
             overlap=chance.choice(["skip", "queue", "cancel", "allow"]),
             catch_up=chance.choice(["latest", "all", "all", "none"]),
         )
