@@ -335,7 +335,7 @@ async def test_a_branch_that_goes_on_beside_an_unread_failure_does_not_answer_it
 
     async def body(ctx: Context) -> Any:
         async def other() -> str:
-            await asyncio.sleep(5)
+            await asyncio.sleep(5)  # sleeps: by virtual time
             return await ctx.step("later", work, "later", 1)
 
         branches = [asyncio.create_task(each) for each in (ctx.step("flaky", fail_once), other())]

@@ -117,32 +117,32 @@ def seal_text(text: str, run: ExecutionId, key: Key, bytes_max: int) -> str:
 def seal_patch(data: bytes, run: ExecutionId, key: Key) -> bytes:
     """Encrypt the values of a JSON merge patch one by one, so that servers can merge it."""
 
-    def seal(value: object) -> object:
+    def seal_one(value: object) -> object:
         if isinstance(value, dict):
-            return {name: seal(each) for name, each in cast("dict[str, object]", value).items()}
+            return {name: seal_one(each) for name, each in cast("dict[str, object]", value).items()}
         if value is None:  # removes something
             return None
         return f"`$flowfabric:{seal(Payload(msgspec.json.encode(value)), Field('text', '', run), key)}`"
 
-    return msgspec.json.encode(seal(msgspec.json.decode(data)))
+    return msgspec.json.encode(seal_one(msgspec.json.decode(data)))
 
 
 def unseal_text(text: str, keys: Keys) -> str:
     """Return a text with its encrypted parts opened, as far as there are keys: it is for people."""
 
-    def unseal(found: re.Match[str]) -> str:
+    def unseal_one(found: re.Match[str]) -> str:
         try:
             return unseal(found[1], keys, Field("text")).data.decode("utf-8", "replace")
         except Corrupt:
             return found[0]
 
-    return SEALED_TEXT.sub(unseal, text)
+    return SEALED_TEXT.sub(unseal_one, text)
 
 
 def unseal_texts(data: bytes, keys: Keys, runs: Container[str] | None = None) -> bytes:
     """Return JSON with the texts and values of merge patches that are encrypted in it, of these runs or any."""
 
-    def unseal(found: re.Match[bytes]) -> bytes:
+    def unseal_one(found: re.Match[bytes]) -> bytes:
         try:
             payload = unseal(found[2].decode(), keys, Field("text"), runs=runs)
         except Corrupt:
@@ -151,7 +151,7 @@ def unseal_texts(data: bytes, keys: Keys, runs: Container[str] | None = None) ->
             return payload.data
         return found[1] + msgspec.json.encode(payload.data.decode("utf-8", "replace"))[1:-1] + found[3]
 
-    return _SEALED_IN_JSON.sub(unseal, data)
+    return _SEALED_IN_JSON.sub(unseal_one, data)
 
 
 # Large values ---------------------------------------------------------------------------------------------------------
