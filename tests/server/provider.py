@@ -47,7 +47,7 @@ class Provider:
         """Sign with another key from now on."""
         self.key = _key()
 
-    async def describe(self, _: web.Request) -> web.Response:
+    async def described(self, _: web.Request) -> web.Response:
         """Say how to use it."""
         self.calls.append("described")
         return web.json_response(
