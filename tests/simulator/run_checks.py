@@ -185,9 +185,11 @@ def _is_to_be_undone(outcome: Outcome, submitted: set[str], run_id: str | None) 
         if run.info.lane != FLOW_LANE and run.state != "completed":
             return True
         parent = outcome.runs.get(run.info.flow_id)
-        # A task that a successful run has submitted is on its own.
-        if run.info.flow_id is None or (run_id in submitted and parent and parent.state == "completed"):
+        if run.info.flow_id is None:
             return False
+        # A task that a successful run has submitted is on its own.
+        if run_id in submitted and parent and parent.state == "completed":
+            return False if outcome.is_one_story(run.info.flow_id) else None
         run_id = run.info.flow_id
     return None
 
