@@ -8,7 +8,7 @@ from collections import defaultdict
 
 import flowfabric
 from flowfabric import App
-from flowfabric.client.progress import show_progress
+from flowfabric.client.progress import shown
 from flowfabric.worker import Worker
 
 REPORT_EVERY_S = 0.2
@@ -33,7 +33,7 @@ async def waits_of(sizes: dict[str, int], url: str, *, fair: bool) -> dict[str, 
             await ff.submit_many(task, pictures, progress=size > 1_000)
         title = "running, taking turns" if fair else "running, the oldest first"
         async with Worker(ff.stores, app, concurrency=CONCURRENCY):
-            with show_progress(True, title, total) as report:
+            with shown(True, title, total) as report:
                 while (done := sum(map(len, waits.values()))) < total:
                     report(done, total)
                     await asyncio.sleep(REPORT_EVERY_S)
