@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import re
 import traceback
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
@@ -14,6 +15,14 @@ from tests.simulator.loop import PROCESS, now
 
 CRASHES = ("crashed", "could not be written", "never retrieved", "Exception in callback")
 """Words of log lines that no fault excuses."""
+
+
+_FIELDS = re.compile(r"(?: \w+=\S+)+$", re.MULTILINE)
+
+
+def _sort(fields: re.Match[str]) -> str:
+    """Sort the last fields of a log line. Those from context variables come in the order of their addresses."""
+    return "".join(f" {each}" for each in sorted(fields[0].split()))
 
 
 class Call(NamedTuple):
@@ -92,7 +101,7 @@ class History(logging.Handler):
         return any(fault.name in names and fault.ended >= since for fault in self.faults)
 
     def emit(self, record: logging.LogRecord) -> None:
-        line = f"{PROCESS.get()} {record.levelname} {record.getMessage()[:3_000]}"
+        line = f"{PROCESS.get()} {record.levelname} {_FIELDS.sub(_sort, record.getMessage())[:3_000]}"
         if record.exc_info:
             line += "\n" + "".join(traceback.format_exception(*record.exc_info))[-2_000:]
         self.lines.append((now(), line))

@@ -152,7 +152,7 @@ def _may_not_undo(result: Any, outcome: Outcome, history: History) -> bool:
 def check_warnings(outcome: Outcome, history: History) -> None:
     """Correct code is not warned of. Events of the worker's own have names, and warnings about code are sentences."""
     for line in history.warnings:
-        found = re.search(r"event=['\"]([^=]* [^=]* [^=]* .*)execution_id='([^']+)'", line)
+        found = re.search(r"event=['\"]([^=]* [^=]* [^=]* .*) execution_id='([^']+)'", line)
         if found and outcome.is_one_story(found[2]):
             history.violate("correct code is warned of", found[1], found[2])
 
