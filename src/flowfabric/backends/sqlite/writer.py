@@ -31,6 +31,7 @@ from flowfabric.backends.sqlite.wake import Post
 from flowfabric.backends.sqlite.wal import Log
 from flowfabric.backends.wakeups import Wake, Wakeups, hop
 from flowfabric.contract.errors import FlowFabricError, Refused, Unavailable, own_copy
+from flowfabric.deadlines import drop_error
 from flowfabric.virtual_time import is_virtual, note_work
 
 T = TypeVar("T")
@@ -211,7 +212,7 @@ class Writer:
     def post(self, run: Callable[[Transaction], None]) -> None:
         """Run an operation in one of the next groups, for nobody in particular; a store that is closing skips it."""
         job = _Job(run, asyncio.get_running_loop(), 1, None)
-        job.future.add_done_callback(_ignore)
+        job.future.add_done_callback(drop_error)
         with contextlib.suppress(Unavailable):
             self._submit(job)
 
@@ -481,12 +482,6 @@ class Writer:
 
 def _nothing(_: Transaction) -> None:
     """Do nothing."""
-
-
-def _ignore(future: asyncio.Future[Any]) -> None:
-    """Take note of the outcome, so that a failure is not reported as one that nobody looked at."""
-    if not future.cancelled():
-        future.exception()
 
 
 def _contract_error(error: Exception, *, committing: bool) -> Exception:

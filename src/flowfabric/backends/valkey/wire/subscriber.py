@@ -22,7 +22,7 @@ from flowfabric.backends.valkey.wire.topology import Topology
 from flowfabric.backends.valkey.wire.view import read_redirect
 from flowfabric.backends.valkey.wire.waiting import Backoff
 from flowfabric.contract.errors import FlowFabricError, Misuse, Unavailable
-from flowfabric.deadlines import within
+from flowfabric.deadlines import drop_error, within
 
 PING_EVERY_S: Final = 15.0
 ACKNOWLEDGED_WITHIN_S: Final = 10.0
@@ -279,7 +279,7 @@ class _Line:
         self.forget(channel)
         if channel.is_sent and self._connection is not None and self._connection.is_open:
             group = self._subscription(b"sunsubscribe", channel.name)
-            group.future.add_done_callback(_forget)
+            group.future.add_done_callback(drop_error)
             self._connection.send(group)
 
     def follow(self) -> None:
@@ -344,7 +344,7 @@ class _Line:
 
         def on_reply(future: asyncio.Future[list[Answer]]) -> None:
             if future.cancelled() or channel.line is not self or not channel.is_sent:
-                _forget(future)
+                drop_error(future)
             elif (error := future.exception()) is not None:
                 if not isinstance(error, ConnectionLost):
                     connection.abort("a subscription was not confirmed in time")
@@ -394,11 +394,6 @@ class _Line:
         elif kind == b"sunsubscribe":
             # After the confirmation that may have come with it: that is dealt with in the next turn of the event loop.
             self._loop.call_soon(self._owner.on_unsubscribed, name)
-
-
-def _forget(future: asyncio.Future[list[Answer]]) -> None:
-    if not future.cancelled():
-        future.exception()
 
 
 def _fail(waiter: asyncio.Future[None], error: Exception) -> None:
