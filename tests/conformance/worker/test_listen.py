@@ -17,6 +17,8 @@ async def test_what_somebody_else_ends_is_told(world: World, end: str) -> None:
     Acceptance: lost-leases-are-told
     """
     lease = await world.leased("w")
+    # The first call subscribes, which takes a while on a busy server.
+    assert (await world.worker.listen(worker_instance="w-1")).lost == ()
     waiting = asyncio.ensure_future(world.worker.listen(worker_instance="w-1", wait_ms=20_000))
     await asyncio.sleep(0.05)  # sleeps: it is to wait before anything happens
     assert not waiting.done()
