@@ -127,7 +127,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             if not ready:
                 self.move_to(self._now + max(waited_s, time.monotonic() - began))
             return ready
-        if len(self._waits.get_map()) > self._sockets and (ready := self._waits.wait(SILENCE_S)):
+        # A thread may have handed in its result since the last poll.
+        if ready := self._waits.wait(SILENCE_S if len(self._waits.get_map()) > self._sockets else 0):
             return ready
         if self._idle:
             for idle in self._idle:
