@@ -23,6 +23,7 @@ from flowfabric.contract.errors import FlowFabricError
 from flowfabric.contract.ids import ClaimId, Lane
 from flowfabric.contract.lease import Lease, LeaseClaim, LeasesClaimed
 from flowfabric.contract.limit import Amounts, Need
+from flowfabric.deadlines import drop_error
 from flowfabric.rules.admission import Admit, Denial
 from flowfabric.rules.limit_book import wants_of_standings
 
@@ -225,6 +226,8 @@ class Gates:
         """Wait for runs outside the gates and for room behind one. Both may come: admission returns the surplus."""
         outside = self._outside(command, max(0, int((until - time.monotonic()) * 1_000)) + 1)
         claiming = asyncio.ensure_future(store_claim(outside)) if outside.lanes else None
+        if claiming is not None:
+            claiming.add_done_callback(drop_error)  # this claim may be cancelled, or fail first
         claim = _WaitingClaim(command, frozenset(self._closed), asyncio.Event())
         self._waiting[claim] = None
         try:
