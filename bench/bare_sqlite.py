@@ -33,9 +33,9 @@ async def bare(store: str, tasks: int, group: int, size: int) -> dict[str, Any]:
 
 
 def _write_rows(connection: sqlite3.Connection, tasks: int, group: int, body: bytes) -> None:
-    apply = assets.named("flowfabric.backends.sqlite", "sql/apply.sql")
-    best = assets.named("flowfabric.backends.sqlite", "sql/claim.sql")["best"]
-    load = assets.named("flowfabric.backends.sqlite", "sql/rows.sql")["load_seq"]
+    apply = assets.load_statements("flowfabric.backends.sqlite", "sql/apply.sql")
+    best = assets.load_statements("flowfabric.backends.sqlite", "sql/claim.sql")["best"]
+    load = assets.load_statements("flowfabric.backends.sqlite", "sql/rows.sql")["load_seq"]
     update, event, result = apply["update_execution"], apply["insert_event"], apply["insert_result"]
     (route,) = connection.execute("select id from route").fetchone()
     active, ended, happened = b"a" * 760, b"e" * 1_040, b"h" * 300

@@ -23,10 +23,10 @@ FOR_LINKS: Final = {
     "FF_WAITPOINT_HMAC_SECRET": "known to everybody and good for nothing but tests",
     "FF_PUBLIC_URL": "http://localhost",
 }
-"""What callbacks and approval links take, unless the test's environment has it."""
+"""Settings for callbacks and approval links, unless the test's environment has its own."""
 
 
-class _Compiled:
+class _PlainFinder:
     """Finds our modules as Python does. pytest would compile them all anew, for the assertions of a plugin."""
 
     @staticmethod
@@ -34,7 +34,7 @@ class _Compiled:
         return PathFinder.find_spec(name, path) if name.startswith("flowfabric.") else None
 
 
-sys.meta_path.insert(0, _Compiled)
+sys.meta_path.insert(0, _PlainFinder)
 
 
 @pytest.fixture

@@ -57,12 +57,12 @@ def shield_forks() -> Callable[[], None]:
 
 
 class _Forks:
-    """What is done around each fork of this process while there is a shield."""
+    """The hooks around each fork of this process while there is a shield."""
 
     def __init__(self) -> None:
         self.shields = 0
         self.of_program: dict[int, Any] = {}
-        """What the program did on a signal before a loop of ours took it."""
+        """The program's signal handlers from before a loop of ours replaced them."""
         self._blocked = threading.local()
         if hasattr(os, "register_at_fork"):
             os.register_at_fork(

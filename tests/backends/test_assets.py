@@ -37,9 +37,9 @@ def test_every_statement_is_used() -> None:
             if f"sql/{path.name}" in module.read_text()
         ]
         used = set(re.findall(r'"([a-z0-9_]+)"', "\n".join(users)))
-        unused = {name for name in assets.named(package, f"sql/{path.name}") if name not in used} - _indirect(
-            path.name
-        )
+        unused = {
+            name for name in assets.load_statements(package, f"sql/{path.name}") if name not in used
+        } - _indirect(path.name)
         assert not unused, f"{path.name}: {sorted(unused)}"
 
 

@@ -47,6 +47,6 @@ def test_who_has_a_file_open(other: tuple[Path, str, int]) -> None:
 def test_who_is_connected(other: tuple[Path, str, int]) -> None:
     """A connection of this machine leads to its process; one from elsewhere keeps its address."""
     _, address, pid = other
-    here, elsewhere = holders.named([address, "192.0.2.1:1"])
+    here, elsewhere = holders.describe_peers([address, "192.0.2.1:1"])
     assert here.startswith(f"{address}: process {pid} (python")
     assert elsewhere == "192.0.2.1:1"

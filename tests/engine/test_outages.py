@@ -49,7 +49,7 @@ def look(now_ms: int, next_ms: int | None = None, **more: Any) -> DueBatch:
 
 BEGINNINGS: dict[str, Callable[[Outages, Wall], None]] = {
     "the store does not answer": lambda found, wall: found.begin(),
-    "part of the store does not answer": lambda found, wall: found.looked(look(1, is_partial=True)),
+    "part of the store does not answer": lambda found, wall: found.note_batch(look(1, is_partial=True)),
 }
 
 
@@ -57,14 +57,14 @@ BEGINNINGS: dict[str, Callable[[Outages, Wall], None]] = {
 def test_an_outage_ends_at_the_next_look(begin: Callable[[Outages, Wall], None], wall: Wall) -> None:
     """The end is on the store's clock, and forgotten once every holder had its time."""
     found = Outages(is_under_way=False)
-    found.looked(look(0))
+    found.note_batch(look(0))
     assert found.ended_at_ms is None
     begin(found, wall)
-    found.looked(look(50_000))
+    found.note_batch(look(50_000))
     assert found.ended_at_ms == 50_000
-    found.looked(look(50_000 + limits.COMING_BACK_MS - 1))
+    found.note_batch(look(50_000 + limits.COMING_BACK_MS - 1))
     assert found.ended_at_ms == 50_000
-    found.looked(look(50_000 + limits.COMING_BACK_MS))
+    found.note_batch(look(50_000 + limits.COMING_BACK_MS))
     assert found.ended_at_ms is None
 
 
@@ -72,9 +72,9 @@ def test_an_outage_ends_at_the_next_look(begin: Callable[[Outages, Wall], None],
 def test_standing_still_is_an_outage(wall: Wall, slept_s: float, ended_at_ms: int | None) -> None:
     """A look that is late by the time of day is one; a clock that a test moved is none."""
     found = Outages(is_under_way=False)
-    found.looked(look(0, 1_000))
+    found.note_batch(look(0, 1_000))
     wall.now_s += slept_s
-    found.looked(look(9_000))
+    found.note_batch(look(9_000))
     assert found.ended_at_ms == ended_at_ms
 
 

@@ -69,7 +69,7 @@ async def test_bytes_come_back_as_they_were(codec: PayloadCodec) -> None:
 
 async def test_results_go_where_servers_put_them(codec: PayloadCodec) -> None:
     """Servers put results into an input that they cannot read, by JSON pointers."""
-    from flowfabric.contract.pointers import placed
+    from flowfabric.contract.pointers import place_value
 
     field = Field("input", "charge")
     given = {"name": "Erna", "parts": [None, 2, {"deep": None}], "$flowfabric.x": 1}
@@ -78,7 +78,7 @@ async def test_results_go_where_servers_put_them(codec: PayloadCodec) -> None:
     document = msgspec.json.decode(stored.data)
     for pointer, value in zip(into, ({"film": LONG}, "short"), strict=True):
         result = await codec.encode(Payload(msgspec.json.encode(value)), Field("result", of=OTHER), OTHER)
-        document = placed(document, pointer, msgspec.Raw(result.data))
+        document = place_value(document, pointer, msgspec.Raw(result.data))
     found = await codec.decode_merged(Payload(msgspec.json.encode(document)), field)
     assert msgspec.json.decode(found.data) == {
         **given,

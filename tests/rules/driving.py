@@ -32,7 +32,7 @@ from flowfabric.contract.states import (
     OwnershipState,
 )
 from flowfabric.contract.suspension import TimeoutBehavior
-from flowfabric.contract.waitpoint_tokens import Opened, binding_of
+from flowfabric.contract.waitpoint_tokens import TokenTarget, binding_of
 from flowfabric.rules import execution, lease, signal, suspension
 from flowfabric.rules.decision import Decision, Loaded
 from flowfabric.rules.waitpoints import waitpoints_of
@@ -181,7 +181,7 @@ def _deliver(drive: Drive, command: Any) -> Decision[Any]:
     at_ms, key, digest = (
         (waitpoint.created_at_ms, waitpoint.key, waitpoint.digest) if waitpoint is not None else (0, "", "")
     )
-    opened = Opened(EXECUTION_ID, command.waitpoint_token, at_ms, binding_of("default", key, digest))
+    opened = TokenTarget(EXECUTION_ID, command.waitpoint_token, at_ms, binding_of("default", key, digest))
     return signal.deliver(drive.loaded, command, drive.now_ms, opened)
 
 

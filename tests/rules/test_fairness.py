@@ -140,6 +140,6 @@ def test_places_of_a_key_are_in_the_order_of_its_work(steps: list[tuple[str, flo
 def test_hidden_work_is_stood_behind() -> None:
     """While more urgent work hides the best place, what is remembered of the line counts."""
     placed = fairness.place(10_000, head_ms=None, front_ms=START_MS, last_ms=None, now_ms=START_MS + 5)
-    assert placed == fairness.Placed(START_MS + 1, START_MS + 1)
+    assert placed == fairness.Placement(START_MS + 1, START_MS + 1)
     placed = fairness.place(10_000, head_ms=None, front_ms=None, last_ms=None, now_ms=START_MS)
     assert placed.at_ms == START_MS + 1

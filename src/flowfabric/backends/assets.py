@@ -42,6 +42,6 @@ def parse(source: str) -> Mapping[str, str]:
 
 
 @cache
-def named(package: str, path: str) -> Mapping[str, str]:
+def load_statements(package: str, path: str) -> Mapping[str, str]:
     """Return the named statements in a file of a package."""
     return parse(text(package, path))

@@ -1,4 +1,4 @@
-"""What surrounds looks for work, for stores whose looks take a while: claims that wait, are repeated, or are given up.
+"""Claims around a store's slow searches for work: they wait, are repeated, or are given up.
 
 The store brings the look itself. What must stay true: a lease whose caller is gone is handed back, unless the caller
 comes again with the same claim id; and claims of one id in one process go one after another.
@@ -36,7 +36,7 @@ It may be repeated until it is answered.
 
 
 class ClaimWakes(Protocol):
-    """What wakes waiting claims."""
+    """The source of wake-ups for waiting claims."""
 
     def enter(self, command: LeaseClaim) -> ClaimWaiter:
         """Register a claim that waits for work."""
@@ -189,11 +189,11 @@ class Claiming:
     def _hand_back_later(
         self, command: LeaseClaim, look: asyncio.Task[tuple[Lease, ...]] | None, used: _Open | None
     ) -> None:
-        handing_back = asyncio.create_task(self._abandoned(command, look, used))
+        handing_back = asyncio.create_task(self._release_abandoned(command, look, used))
         self._handing_back.add(handing_back)
         handing_back.add_done_callback(self._handing_back.discard)
 
-    async def _abandoned(
+    async def _release_abandoned(
         self, command: LeaseClaim, look: asyncio.Task[tuple[Lease, ...]] | None, used: _Open | None
     ) -> None:
         """Hand back what was leased to a caller that has gone, unless somebody asks with its claim id."""
@@ -202,7 +202,7 @@ class Claiming:
             if used is not None and used.users > 0:
                 return
             if used is not None and used.ending is not None:
-                leases = await _outcome(_answered(used.ending))
+                leases = await _outcome(_call_until_answered(used.ending))
             told = used.answered if used is not None else ()
             await asyncio.gather(*(self._hand_back(lease) for lease in leases if lease.lease_id not in told))
         finally:
@@ -214,7 +214,7 @@ class Claiming:
     async def _hand_back(self, lease: Lease) -> None:
         with contextlib.suppress(FlowFabricError):
             # Where it fails, the lease expires by itself.
-            await _answered(lambda: self._release(LeaseRelease.unheard(lease)))
+            await _call_until_answered(lambda: self._release(LeaseRelease.unheard(lease)))
 
     def _forget(self, key: _Key, used: _Open) -> None:
         if used.users == 0 and not used.lock.locked() and self._open.get(key) is used:
@@ -241,7 +241,7 @@ async def _outcome(leasing: Awaitable[tuple[Lease, ...]]) -> tuple[Lease, ...]:
     return leases if not isinstance(leases, BaseException) else ()
 
 
-async def _answered(call: Callable[[], Awaitable[T]]) -> T:
+async def _call_until_answered(call: Callable[[], Awaitable[T]]) -> T:
     """Make a call again while its outcome is unknown or the store away: nobody else does.
 
     Raises: as the call; Unavailable after a while.

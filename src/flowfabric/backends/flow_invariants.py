@@ -1,4 +1,4 @@
-"""What flows must satisfy: members and parents agree, parents count their members, each edge resolves once.
+"""Invariants of workflows: members and parents agree, parents count their members, each edge resolves once.
 
 Pure checks of what is stored beside a parent and all its members. They hold after every commit.
 """
@@ -43,7 +43,7 @@ class Kin(msgspec.Struct, frozen=True, kw_only=True):
 
 
 Found = tuple[ExecutionId, Problem]
-"""Whom a problem is about, and what it is."""
+"""A problem and the run that has it."""
 
 
 def check_family(
@@ -82,7 +82,10 @@ def _check_counts(parent: Kin, written: Sequence[Kin], unwritten: int) -> Iterat
     counted = Counter(member.relations.counted for member in written)
     counted[WAITING] += unwritten
     if dict(+counted) != relations.counts:
-        yield _MEMBERS, f"it counts {_said(relations.counts)}, its members are {_said(+counted)}"
+        yield (
+            _MEMBERS,
+            f"it counts {_format_counts(relations.counts)}, its members are {_format_counts(+counted)}",
+        )
     blamed = sum(
         not member.relations.dependents and member.relations.counted not in ("", WAITING, ACTIVE, _SUCCESS)
         for member in written
@@ -98,7 +101,7 @@ def _check_counts(parent: Kin, written: Sequence[Kin], unwritten: int) -> Iterat
         yield _MEMBERS, f"it ended as {parent.outcome.value}, with {blamed} members that it fails for"
 
 
-def _said(counts: Mapping[str, int]) -> str:
+def _format_counts(counts: Mapping[str, int]) -> str:
     return ", ".join(f"{count} {name}" for name, count in sorted(counts.items())) or "none"
 
 

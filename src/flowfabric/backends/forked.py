@@ -33,7 +33,7 @@ class _Refusing:
 
 _opened: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 _left_behind: Final[list[Any]] = []
-"""What belongs to a parent is not closed here: that would disturb it, too."""
+"""The parent's objects. Closing them here would disturb the parent."""
 
 
 def keep_from_forks(stores: Opened) -> Opened:

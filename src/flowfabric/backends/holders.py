@@ -21,7 +21,7 @@ def with_file(path: Path) -> list[str]:
     return [name for pid, name in _with_open({str(path.resolve())}) if pid != os.getpid()]
 
 
-def named(addresses: Iterable[str]) -> list[str]:
+def describe_peers(addresses: Iterable[str]) -> list[str]:
     """Return where connections come from, `host:port`, with the process beside it when that runs here."""
     return [
         ": ".join([address, *(name for _, name in _with_open(_sockets_from(address)))])

@@ -10,13 +10,13 @@ from typing import Any
 
 import msgspec
 
-from flowfabric.contract.attempt import Answered
+from flowfabric.contract.attempt import FencedAnswer
 from flowfabric.contract.execution import ExecutionCompleted, ExecutionFailed, RetryScheduled
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.states import PublicState
 
 
-def values_of(answer: Answered) -> list[Any] | None:
+def values_of(answer: FencedAnswer) -> list[Any] | None:
     """Return what a store keeps of an answer that a rule gave; None: it stays as it is."""
     text = bytes(answer.reply)
     reply = msgspec.json.decode(text)

@@ -25,7 +25,7 @@ MERGES_MAX: Final = 8
 
 
 class Merge(msgspec.Struct, frozen=True, kw_only=True):
-    """What summary frames add up to, upon the stream as it was at `seen`."""
+    """The sum of summary frames, upon the stream as it was at `seen`."""
 
     seen: int
     version: int

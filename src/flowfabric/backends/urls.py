@@ -1,4 +1,4 @@
-"""What can be told from a store's URL without its driver: what kind of store it names, and what may be shown of it.
+"""Reading a store's URL without its driver: the kind of store, and the parts that are safe to show.
 
 Whether a URL makes sense is the driver's business. What must stay true: `public_url` shows neither user nor password,
 whatever else is wrong with the URL.

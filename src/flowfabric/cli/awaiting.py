@@ -211,7 +211,7 @@ async def finish(
     session: Session, client: Client, execution_id: ExecutionId, timeout: str | None, *, quiet: bool = False
 ) -> int:
     """Wait for the end and show it; `quiet` shows only an end without a result."""
-    from flowfabric.client.failure_cause import MEMBER_FAILED, explained
+    from flowfabric.client.failure_cause import MEMBER_FAILED, explain_failure
     from flowfabric.contract import wire
     from flowfabric.contract.operations import OPERATIONS
 
@@ -224,7 +224,7 @@ async def finish(
             output.payload(end.result.data, end.result.content_type)
         return 0
     if isinstance(end, ResultFailed) and end.category == MEMBER_FAILED:
-        end = await explained(client.stores, execution_id, end)
+        end = await explain_failure(client.stores, execution_id, end)
     raise _as_error(end)
 
 

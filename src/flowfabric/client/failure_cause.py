@@ -22,13 +22,13 @@ PAGES_MAX: Final = 10
 _BAD: Final = (PublicState.FAILED, PublicState.EXPIRED, PublicState.CANCELLED)
 
 
-async def explained(stores: Stores, flow_id: ExecutionId, end: ResultFailed) -> ResultFailed:
+async def explain_failure(stores: Stores, flow_id: ExecutionId, end: ResultFailed) -> ResultFailed:
     """Return how a workflow ended, with the members that it failed for and whether trying again may help.
 
     When those cannot be read, it is what the workflow says.
     """
     try:
-        blamed, is_race, is_all = await _blamed(stores, flow_id)
+        blamed, is_race, is_all = await _find_causes(stores, flow_id)
     except FlowFabricError:
         return end
     if not blamed:
@@ -45,7 +45,7 @@ async def explained(stores: Stores, flow_id: ExecutionId, end: ResultFailed) -> 
     )
 
 
-async def _blamed(stores: Stores, flow_id: ExecutionId) -> tuple[list[MemberInfo], bool, bool]:
+async def _find_causes(stores: Stores, flow_id: ExecutionId) -> tuple[list[MemberInfo], bool, bool]:
     """Return the members that a workflow failed for, also of workflows in it.
 
     Then whether one of several had been enough, and whether all members were looked at.
@@ -70,7 +70,7 @@ async def _blamed(stores: Stores, flow_id: ExecutionId) -> tuple[list[MemberInfo
             continue
         failure = member.execution.failure
         if failure is not None and failure.category == MEMBER_FAILED:
-            found += (await _blamed(stores, member.execution.execution_id))[0]
+            found += (await _find_causes(stores, member.execution.execution_id))[0]
         else:
             found.append(member)
     return found, any(member.need for member in skipped), cursor is None

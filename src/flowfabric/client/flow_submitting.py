@@ -32,7 +32,7 @@ SUBMISSION_MS: Final = -(2**52)
 
 
 class Submitted(ABC, Generic[ResultT_co]):
-    """What can be submitted of a workflow: a part of it, or the workflow itself."""
+    """A workflow or a part of one, as something to submit."""
 
     @abstractmethod
     def wanted(self) -> FlowPart[ResultT_co]:

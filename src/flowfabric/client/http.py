@@ -460,7 +460,7 @@ class HttpStores:
         if command.after is not None:
             headers["Last-Event-ID"] = command.after
         request = Request(method="GET", path=sent.path, query=sent.query, headers=headers, long=True)
-        async with self._transport.opened(
+        async with self._transport.open_reply(
             request, self._attempt_timeout_s + limits.WAIT_MAX_MS / 1_000
         ) as response:
             if response.status == 204:  # whose cursor this is had been told the end

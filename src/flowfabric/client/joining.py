@@ -27,9 +27,9 @@ TIMEOUT_SPREAD_S: Final = 0.25
 REFUSAL_KNOWN_S: Final = 60.0
 """So long nothing is sent that can be sent in pieces and is as large as what was refused."""
 ALONE: Final = frozenset(("lease.renew",))
-"""What never waits for the answers of others: a lease whose renewal is not confirmed in time counts as lost."""
+"""Operations that are never batched: a lease whose renewal is not confirmed in time counts as lost."""
 _NO_BATCHES: Final = (404, 405)
-"""What a server answers that knows no batches."""
+"""The statuses of a server that knows no batches."""
 _ABOUT_ALL: Final = (401, 408, 425, 429)
 """Refusals that concern who asks and when; any other may concern one call, or batches as such."""
 

@@ -18,7 +18,7 @@ from flowfabric.contract.execution import (
 )
 from flowfabric.contract.merged import Part, parts_in, value_of
 from flowfabric.contract.payloads import Payload
-from flowfabric.contract.pointers import placed
+from flowfabric.contract.pointers import place_value
 from flowfabric.contract.relations import MERGED_TAG
 
 AT_ONCE: Final = 16
@@ -51,7 +51,7 @@ async def _whole(stores: Stores, payload: Payload) -> Payload:
         for part, value in zip(
             some, await asyncio.gather(*(_read(stores, each) for each in some)), strict=True
         ):
-            document = placed(document, part.into, value)
+            document = place_value(document, part.into, value)
     return Payload(msgspec.json.encode(document))
 
 

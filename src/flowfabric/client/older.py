@@ -30,16 +30,18 @@ _PARTS: Final[Mapping[type[msgspec.Struct], str]] = {
 
 def wants(command: msgspec.Struct) -> tuple[str, ...]:
     """Return the fields that this command uses and an earlier server may not know, by their names in capabilities."""
-    found = _used(command)
+    found = _dispensable_fields_of(command)
     where = _PARTS.get(type(command))
     if where is not None:
         found = tuple(
-            dict.fromkeys((*found, *(name for part in getattr(command, where) for name in _used(part))))
+            dict.fromkeys(
+                (*found, *(name for part in getattr(command, where) for name in _dispensable_fields_of(part)))
+            )
         )
     return found
 
 
-def _used(command: msgspec.Struct) -> tuple[str, ...]:
+def _dispensable_fields_of(command: msgspec.Struct) -> tuple[str, ...]:
     kind: type[msgspec.Struct] = type(command)
     return tuple(f"{kind.__name__}.{name}" for name in DISPENSABLE.get(kind, ()) if getattr(command, name))
 
@@ -57,7 +59,11 @@ def explain_older(error: FlowFabricError, what: str, url: str) -> FlowFabricErro
 
 def without_unknown(command: msgspec.Struct, capabilities: Capabilities) -> msgspec.Struct:
     """Leave out what the server would refuse and can do without."""
-    names = [name.rpartition(".")[2] for name in _used(command) if name not in capabilities.accepts]
+    names = [
+        name.rpartition(".")[2]
+        for name in _dispensable_fields_of(command)
+        if name not in capabilities.accepts
+    ]
     changed = {field.name: field.default for field in msgspec.structs.fields(command) if field.name in names}
     where = _PARTS.get(type(command))
     if where is not None:

@@ -182,7 +182,7 @@ class Transport:
             raise self._trouble(error, request, sent=sent, seconds=timeout_s) from error
 
     @asynccontextmanager
-    async def opened(self, request: Request, timeout_s: float) -> AsyncGenerator[aiohttp.ClientResponse]:
+    async def open_reply(self, request: Request, timeout_s: float) -> AsyncGenerator[aiohttp.ClientResponse]:
         """Send one request and hand out its reply as soon as its headers are there; closing it drops the rest.
 
         Raises: `Trouble` when no reply starts within the timeout or while it is being read.

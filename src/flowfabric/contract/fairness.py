@@ -14,7 +14,7 @@ from flowfabric.contract.execution_records import ExecutionDefinition
 
 
 class Placing(msgspec.Struct, frozen=True):
-    """What a store is asked about places in a queue at one priority."""
+    """A request for places in a queue at one priority."""
 
     namespace: str
     lane: str

@@ -13,7 +13,7 @@ from flowfabric.contract.execution_reads import check_tags
 from flowfabric.contract.fairness import check_fairness
 from flowfabric.contract.ids import ExecutionId, Lane
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
-from flowfabric.contract.pointers import placed
+from flowfabric.contract.pointers import place_value
 from flowfabric.contract.policies import ExecutionPolicy, check_policy
 from flowfabric.contract.relations import OnSatisfied
 
@@ -97,7 +97,7 @@ class FlowMember(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         document = msgspec.json.decode(self.input.data)
         for place in places:
             try:
-                document = placed(document, place, None)
+                document = place_value(document, place, None)
             except InvalidInput as error:
                 raise InvalidInput(f"{ids.clip(self.name)}: {error.message}", field="members.after") from None
 

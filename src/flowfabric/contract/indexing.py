@@ -18,7 +18,7 @@ LISTED_ENDS: Final = frozenset({PublicState.FAILED, PublicState.CANCELLED, Publi
 
 
 class IndexEntries(msgspec.Struct, frozen=True, kw_only=True):
-    """What a run's index entries must be, derived from its record."""
+    """A run's index entries, derived from its record."""
 
     ready: bool
     """It is in the eligible index of its queue and route, by (priority, eligible_since_ms, id)."""

@@ -1,4 +1,4 @@
-"""What becomes of work that may fail: how flows pass it on to tasks that take failures."""
+"""Outcomes of work that may fail, as workflows pass them to tasks that take failures."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ from typing import Any, cast
 from flowfabric.contract.errors import InvalidInput
 
 
-def placed(document: Any, into: str, value: object) -> Any:
+def place_value(document: Any, into: str, value: object) -> Any:
     """Return the document with a value where the pointer says; its containers are changed.
 
     Refuses: `invalid_input` when the document has no such place.

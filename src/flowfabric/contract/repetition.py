@@ -1,4 +1,4 @@
-"""What every backend works out of a fenced command before its store sees it: what counts as the same call again.
+"""The identity of a fenced command, by which every store recognises the same call again.
 
 Pure functions of the command. Whether a call is a repetition, and whether it is accepted, is for the rules.
 """

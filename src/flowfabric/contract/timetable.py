@@ -49,7 +49,7 @@ _NAMES: Final = (*_MONTHS.split(), *_DAYS.split())
 _LAST_SUNDAY: Final = re.compile(r"-sun\b")
 _ONLY_SUNDAY: Final = re.compile(r"\bsun-(?:sun|7)\b|\b[07]-sun\b")
 LOCAL: Final = "localtime"
-"""What some systems call the zone of the machine; others do not know it, or have another."""
+"""The machine's zone on some systems. Others lack the name, or have another zone."""
 _DATABASE: Final = "zoneinfo"
 _LOOK_AHEAD_MS: Final = 60_000 * limits.SCHEDULE_CATCH_UP_MAX
 
@@ -85,7 +85,7 @@ class Every(msgspec.Struct, frozen=True):
 
 
 class Cron(msgspec.Struct, frozen=True):
-    """What a cron expression of five fields says, in a time zone."""
+    """A cron expression of five fields, in a time zone."""
 
     fields: str
     zone: ZoneInfo
@@ -139,7 +139,7 @@ def timetable(expression: str, timezone: str) -> Timetable:
         if text not in MACROS:
             raise _wrong(expression, f"there are only {', '.join(MACROS)} and @every")
         text = MACROS[text]
-    fields = _LAST_SUNDAY.sub("-7", _ONLY_SUNDAY.sub("0-0", _WORD.sub(_shortened, text)))
+    fields = _LAST_SUNDAY.sub("-7", _ONLY_SUNDAY.sub("0-0", _WORD.sub(_shorten_name, text)))
     _check(expression, fields)
     cron = Cron(fields, zone)
     if next(cron.after(0), None) is None:
@@ -197,7 +197,7 @@ def _is(folder: str, name: str, rules: bytes) -> bool:
     return file.is_file() and file.read_bytes() == rules
 
 
-def _shortened(word: re.Match[str]) -> str:
+def _shorten_name(word: re.Match[str]) -> str:
     """Give a month or weekday the three letters that cron knows it by."""
     return word[0][:3] if any(name.startswith(word[0]) for name in _NAMES) else word[0]
 

@@ -60,15 +60,15 @@ Secrets = tuple[Secret, ...]
 """The first one signs; tokens of the others are still taken."""
 
 
-class Opened(msgspec.Struct, frozen=True):
-    """What a token or code with a right signature opens."""
+class TokenTarget(msgspec.Struct, frozen=True):
+    """The waitpoint behind a token or code with a valid signature."""
 
     execution_id: ExecutionId
     waitpoint_id: str
     created_at_ms: int
     binding: bytes
     person: str = ""
-    """Whom a code is for."""
+    """The recipient of a code."""
     link_number: int = 0
     """Which link of this person, of those that others than the run have made; 0: that of the run itself."""
 
@@ -101,22 +101,22 @@ def sign_code(
     return f"link1.{_text(place)}.{_text(_mac(secrets[0], _CODE_LABEL, place))}.{secrets[0].kid}"
 
 
-def open_token(secrets: Secrets, token: str, now_ms: int) -> Opened:
+def open_token(secrets: Secrets, token: str, now_ms: int) -> TokenTarget:
     """Return what a token opens, or refuse it."""
     found = _TOKEN.fullmatch(token)
     if found is None:
         raise InvalidToken
     kid, place, mac = found.groups()
-    return _opened(_checked(secrets, _LABEL, kid, place, mac, now_ms))
+    return _decode_target(_verify(secrets, _LABEL, kid, place, mac, now_ms))
 
 
-def open_code(secrets: Secrets, code: str, now_ms: int) -> Opened:
+def open_code(secrets: Secrets, code: str, now_ms: int) -> TokenTarget:
     """Return what the code of an approval link opens, or refuse it."""
     found = _CODE.fullmatch(code)
     if found is None:
         raise InvalidToken
     place, mac, kid = found.groups()
-    return _opened(_checked(secrets, _CODE_LABEL, kid, place, mac, now_ms))
+    return _decode_target(_verify(secrets, _CODE_LABEL, kid, place, mac, now_ms))
 
 
 def _place(execution_id: str, namespace: str, waitpoint: WaitpointInfo) -> bytes:
@@ -129,7 +129,7 @@ def _place(execution_id: str, namespace: str, waitpoint: WaitpointInfo) -> bytes
     )
 
 
-def _checked(secrets: Secrets, label: bytes, kid: str, place_text: str, mac_text: str, now_ms: int) -> bytes:
+def _verify(secrets: Secrets, label: bytes, kid: str, place_text: str, mac_text: str, now_ms: int) -> bytes:
     """Return what was signed, if it was."""
     try:
         place, mac = _bytes(place_text), _bytes(mac_text)
@@ -147,12 +147,12 @@ def _checked(secrets: Secrets, label: bytes, kid: str, place_text: str, mac_text
     return place
 
 
-def _opened(place: bytes) -> Opened:
+def _decode_target(place: bytes) -> TokenTarget:
     partition, uuid, waitpoint_id, created_at_ms, binding = _PLACE.unpack_from(place)
     text = uuid.hex()
     name = f"{text[:8]}-{text[8:12]}-{text[12:16]}-{text[16:20]}-{text[20:]}"
     person, _, number = place[_PLACE.size :].decode().partition("\0")
-    return Opened(
+    return TokenTarget(
         ExecutionId(f"{{fp:{partition}}}:{name}"),
         waitpoint_id.hex(),
         created_at_ms,
@@ -183,14 +183,14 @@ def keep_secret(folder: Path | None) -> None:
     os.environ[VARIABLE] = made
 
 
-def configured() -> Secrets:
+def current_secrets() -> Secrets:
     """Return the secrets of this process, as the environment names them; the first one signs."""
     return read_secrets(os.environ.get(VARIABLE, ""))
 
 
-def needed() -> Secrets:
+def require_secrets() -> Secrets:
     """Return the secrets of this process, or refuse what takes one."""
-    found = configured()
+    found = current_secrets()
     if not found:
         raise SecretNotSet
     return found

@@ -22,7 +22,7 @@ PATH: Final = "/v1/batch"
 _WHOLE: Final = Route("POST", PATH)
 """A command that travels whole: nothing of it is in the path."""
 ENVELOPE_BYTES_MAX: Final = 1024
-"""What a call in a batch may have beside the body it has alone: its name, the fields of its path, a trace."""
+"""Room for a batched call beside its body: its name, the fields of its path, a trace."""
 
 MEMBERS: Final[Mapping[str, Operation]] = {
     name: operation
@@ -41,7 +41,7 @@ class BatchCall(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
 
 class BatchAnswer(msgspec.Struct, frozen=True, array_like=True):
-    """What one call came to: an array of its HTTP status and its body."""
+    """The outcome of one call: an array of its HTTP status and its body."""
 
     status: int
     body: msgspec.Raw

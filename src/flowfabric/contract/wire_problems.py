@@ -1,4 +1,4 @@
-"""What a decoder says about JSON that it does not take, in words for whoever sent it."""
+"""A decoder's errors about JSON, reworded for the sender."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What workers run: the tasks of all installed applications, with Django's connections and signals around them."""
+"""The workers' app: the tasks of all installed applications, inside Django's connections and signals."""
 
 # Django's tasks and settings have few types.
 # pyright: basic

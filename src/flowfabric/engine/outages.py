@@ -32,7 +32,7 @@ class Outages:
         """Note that the store does not do what it is asked."""
         self._is_under_way = True
 
-    def looked(self, batch: DueBatch) -> None:
+    def note_batch(self, batch: DueBatch) -> None:
         """Note what was seen at a look at the timers."""
         if self._is_under_way or self._stood_still(batch):
             self.ended_at_ms = batch.now_ms

@@ -86,12 +86,14 @@ class _Scraping:
                 server = _Server(self._address, self)
             except OSError as error:
                 if not is_known:
-                    _LOG.warning("metrics_not_served", address=_shown(self._address), error=str(error))
+                    _LOG.warning(
+                        "metrics_not_served", address=_format_address(self._address), error=str(error)
+                    )
                 is_known = True
                 self.stopping.wait(AGAIN_S)
                 continue
             with server:
-                _LOG.info("metrics_served", url=f"http://{_shown(server.server_address)}/metrics")
+                _LOG.info("metrics_served", url=f"http://{_format_address(server.server_address)}/metrics")
                 while not self.stopping.is_set():
                     server.handle_request()
 
@@ -136,6 +138,6 @@ class _Request(BaseHTTPRequestHandler):
         """Log nothing: scrapes come every few seconds."""
 
 
-def _shown(address: Any) -> str:
+def _format_address(address: Any) -> str:
     host, port = address[:2]
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

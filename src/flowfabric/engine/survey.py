@@ -34,7 +34,7 @@ WORKER_PAGES_MAX: Final = 10
 
 
 class Survey:
-    """What one store holds, for metrics. Belongs to one event loop."""
+    """The contents of one store, for metrics. Belongs to one event loop."""
 
     def __init__(self, stores: Stores, only: Sequence[str] = ()) -> None:
         """only: namespaces; then nothing is told of others, nor of this process."""

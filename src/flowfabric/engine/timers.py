@@ -182,7 +182,7 @@ async def serve_due(
     except (Unavailable, ResourceExhausted):
         outages.begin()
         raise
-    outages.looked(batch)
+    outages.note_batch(batch)
     metrics.timers_looked()
     tracker.start_round()
     todo = [due for due in batch.due if tracker.key(due) not in serving]

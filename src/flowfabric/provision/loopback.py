@@ -28,7 +28,7 @@ START_TIMEOUT_S: Final = 60.0
 STOP_TIMEOUT_S: Final = 10.0
 LOG_LINES_SHOWN: Final = 6
 PORT_TAKEN: Final = "already in use"
-"""What every server's log says when it cannot have its port."""
+"""Every server logs this text when its port is taken."""
 
 Option = str | int | tuple[str | int, ...]
 
@@ -62,7 +62,7 @@ class LoopbackServer(ABC):
     stop_signal: ClassVar[signal.Signals] = signal.SIGTERM
     """Lets it write what it holds and end."""
     lingers: ClassVar[tuple[str, ...]] = ()
-    """What its log says when something of a killed one is still there for a moment: it is started again."""
+    """Texts in its log that mean a killed server has not quite gone yet: it is started again."""
 
     def __init__(self, folder: Path, *, port: int | None, options: Mapping[str, Option]) -> None:
         self.folder: Final = folder

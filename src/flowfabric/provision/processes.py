@@ -35,7 +35,7 @@ ENLIST: Final = 'echo "+ $$" >&0 && exec "$@" </dev/null'
 
 
 class User(NamedTuple):
-    """Who a process runs as: whoever starts it, or, if that is root, somebody else."""
+    """The user of a process: the one that starts it, or another in place of root."""
 
     uid: int | None = None
     gid: int | None = None

@@ -20,7 +20,7 @@ from flowfabric.contract.errors import Misuse, Unavailable
 from flowfabric.provision.processes import User
 
 USERS: Final = ("postgres", "nobody")
-"""Whom a server that root starts runs as: the first there is."""
+"""A server that root starts runs as the first of these users that exists."""
 SHARED: Final = ("/var/tmp", "/tmp")  # noqa: S108 -- what is made there has a name nobody can guess, or is checked
 """Where things are kept that the server's user cannot reach in their place."""
 ELSEWHERE: Final = "flowfabric-server-"

@@ -13,7 +13,7 @@ from flowfabric.worker.context import Context, SyncContext, current_context
 MICRO: int = 1_000_000
 
 
-def kept(recorded: Any, messages: Sequence[ModelMessage]) -> dict[str, Any]:
+def encode_request(recorded: Any, messages: Sequence[ModelMessage]) -> dict[str, Any]:
     """Return what a step keeps of a request: fields in which the dashboard finds prompts, answers, tokens and cost."""
     response = response_in(recorded)
     parts = cast("list[dict[str, Any]]", response.get("parts", []))

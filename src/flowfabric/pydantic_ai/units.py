@@ -1,4 +1,4 @@
-"""What an agent does, as steps: requests to models, calls of tools, and what its capabilities have recorded.
+"""An agent's work as steps: requests to models, calls of tools, and the records of its capabilities.
 
 Steps are named by what they are for, so that an agent that does things at the same time finds its own after a restart.
 The names are kept with runs: those under way do again what has another one.
@@ -34,7 +34,7 @@ from pydantic_ai.messages import AgentStreamEvent, ModelMessage
 from pydantic_ai.tools import RunContext
 from pydantic_ai.usage import RequestUsage
 
-from flowfabric.pydantic_ai.requests import kept, response_in, spend
+from flowfabric.pydantic_ai.requests import encode_request, response_in, spend
 from flowfabric.worker.context import Context, current_context
 from flowfabric.worker.step_records import StepFailed
 
@@ -55,7 +55,7 @@ def handler_here() -> Context | None:
 
 
 class Schemas:
-    """Those of what an agent's operations return. They take long enough to build to hold up a worker's leases.
+    """The schemas of an agent's results. Building them takes long enough to hold up a worker's leases.
 
     They know the events that are defined by then, so that it is too early when the agent is made.
     """
@@ -130,7 +130,7 @@ class Units(JournalCallableOperationBackend[None]):
             if not is_request:
                 return recorded
             await spend(_USAGE.validate_python(response_in(recorded)["usage"]))
-            return kept(recorded, cast("list[ModelMessage]", cache_key[1]))
+            return encode_request(recorded, cast("list[ModelMessage]", cache_key[1]))
 
         try:
             found = await ctx.step(ctx.unique_name(self._name_of(ctx, operation_id, name, cache_key)), unit)

@@ -15,7 +15,7 @@ from flowfabric.contract.errors import InvalidToken, WaitpointClosed
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.people import person_key
 from flowfabric.contract.signal import SignalAccepted, SignalDecide, SignalDuplicate
-from flowfabric.contract.waitpoint_tokens import Opened
+from flowfabric.contract.waitpoint_tokens import TokenTarget
 from flowfabric.rules import fencing, signal
 from flowfabric.rules.decision import Decision, Loaded
 from flowfabric.rules.waitpoints import (
@@ -30,18 +30,18 @@ BY_LINK: Final = "link"
 """How a person is known who decides by a link that the run itself has sent; else with the name of who made it."""
 
 
-def find(loaded: Loaded, opened: Opened) -> Decision[str]:
+def find(loaded: Loaded, opened: TokenTarget) -> Decision[str]:
     """Return the key of the waitpoint that a link is for."""
     waitpoint = opened_by(loaded, opened)
     return Decision(reply=waitpoint.key) if waitpoint is not None else fencing.refuse(InvalidToken())
 
 
-def wants(opened: Opened, key: str) -> tuple[Wanted, ...]:
+def wants(opened: TokenTarget, key: str) -> tuple[Wanted, ...]:
     """Return the documents that the rules below look at."""
     return (*WANTS, (DocumentKind.ABOUT, opened.waitpoint_id), (DocumentKind.STEP, key))
 
 
-def read(loaded: Loaded, now_ms: int, opened: Opened) -> Decision[LinkAsked]:
+def read(loaded: Loaded, now_ms: int, opened: TokenTarget) -> Decision[LinkAsked]:
     """Show what is to be approved as long as the link's person can decide, and afterwards what became of it."""
     waitpoint = opened_by(loaded, opened)
     if waitpoint is None or _made_by(waitpoint, opened, now_ms) is None:
@@ -67,7 +67,7 @@ def read(loaded: Loaded, now_ms: int, opened: Opened) -> Decision[LinkAsked]:
 
 
 def use(
-    loaded: Loaded, now_ms: int, opened: Opened, command: LinkUse
+    loaded: Loaded, now_ms: int, opened: TokenTarget, command: LinkUse
 ) -> Decision[SignalAccepted | SignalDuplicate]:
     """Accept the first decision of the link's person."""
     waitpoint = opened_by(loaded, opened)
@@ -90,7 +90,7 @@ def use(
     return signal.decide(loaded, decision, now_ms, via)
 
 
-def _made_by(waitpoint: WaitpointRecord, opened: Opened, now_ms: int) -> str | None:
+def _made_by(waitpoint: WaitpointRecord, opened: TokenTarget, now_ms: int) -> str | None:
     """Say how a link came to its person; None when it was revoked, or its time is over."""
     known = waitpoint.link_of(opened.person)
     if opened.link_number <= known.revoked_to:

@@ -24,7 +24,7 @@ def audit(book: Book) -> Iterator[tuple[str, str, str]]:
         for place, standing in book.standings(key).items():
             yield from _slots(limit, place, standing, holders)
         if limit.concept == "budget":
-            yield from _spent(book, key, limit, holders)
+            yield from _check_spending(book, key, limit, holders)
 
 
 def _slots(
@@ -48,7 +48,9 @@ def _slots(
             yield SUMS, limit.name, f"less than nothing of {dimension} is used or kept back, of {most}"
 
 
-def _spent(book: Book, key: str, limit: Limit, holders: list[Holder]) -> Iterator[tuple[str, str, str]]:
+def _check_spending(
+    book: Book, key: str, limit: Limit, holders: list[Holder]
+) -> Iterator[tuple[str, str, str]]:
     standing = book.standing(key)
     if limit.per:
         return  # its values may have periods of their own

@@ -1,4 +1,4 @@
-"""What failed, by cause: executions of a task whose errors differ only in numbers, ids and quoted names."""
+"""Failures by cause: runs of a task whose errors differ only in numbers, ids and quoted names."""
 
 from __future__ import annotations
 
@@ -137,7 +137,7 @@ def answer(
     """Say what was found; a cause that was asked for names all that failed of it."""
     most = None if command.cause is not None else SHOWN_MAX
     return CausesFound(
-        causes=tuple(_told(group, most) for group in groups),
+        causes=tuple(_describe_cause(group, most) for group in groups),
         cause_count=cause_count,
         execution_count=execution_count,
         from_ms=divided.from_ms,
@@ -145,7 +145,7 @@ def answer(
     )
 
 
-def _told(group: Group, most: int | None) -> Cause:
+def _describe_cause(group: Group, most: int | None) -> Cause:
     latest = group.latest
     assert latest.failure is not None, "only failures are grouped"
     return Cause(

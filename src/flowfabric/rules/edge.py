@@ -155,10 +155,10 @@ def _info(view: View, flow: Subject, place: _Place) -> EdgeInfo:
     if downstream is None or place.position >= downstream.relations.upstreams:
         raise EdgeNotFound
     (upstream,) = view.upstreams(downstream, place.position, place.position + 1)
-    return _projected(flow, downstream, place.position, upstream)
+    return _describe_edge(flow, downstream, place.position, upstream)
 
 
-def _projected(flow: Subject, downstream: Subject, position: int, upstream: Upstream) -> EdgeInfo:
+def _describe_edge(flow: Subject, downstream: Subject, position: int, upstream: Upstream) -> EdgeInfo:
     return EdgeInfo(
         edge_id=_edge_id(downstream, position, upstream),
         flow_id=flow.id,
@@ -194,7 +194,7 @@ def list_edges(view: View, command: EdgeList) -> EdgePage:
         total = relations.upstreams
         stop = min(start + command.limit, total)
         found = [
-            _projected(flow, subject, position, upstream)
+            _describe_edge(flow, subject, position, upstream)
             for position, upstream in enumerate(view.upstreams(subject, start, stop), start)
         ]
     else:
@@ -217,7 +217,7 @@ def _between(view: View, flow: Subject, upstream: Subject, downstream: Subject |
         return ()
     packed = pack_uuid(upstream.id)
     return [
-        _projected(flow, downstream, position, each)
+        _describe_edge(flow, downstream, position, each)
         for position, each in enumerate(view.upstreams(downstream, 0, downstream.relations.upstreams))
         if each.uuid == packed
     ]

@@ -25,7 +25,7 @@ _NOT_YET: Final = frozenset(
 )
 
 
-class Placed(msgspec.Struct, frozen=True):
+class Placement(msgspec.Struct, frozen=True):
     """A place that was given, and what the front is from then on."""
 
     at_ms: int
@@ -34,7 +34,7 @@ class Placed(msgspec.Struct, frozen=True):
 
 def place(
     step_ms: int, *, head_ms: int | None, front_ms: int | None, last_ms: int | None, now_ms: int
-) -> Placed:
+) -> Placement:
     """Give a key its next place while others wait.
 
     `head_ms` is the best place that waits; None: more urgent work hides it. The other two are None when nothing is
@@ -43,12 +43,12 @@ def place(
     base = max((head_ms or 0) - limits.FAIRNESS_STEP_MS, front_ms or 0) or now_ms
     at_ms = max(base + 1, (last_ms or 0) + step_ms)
     front_ms = at_ms if at_ms == base + 1 else base
-    return Placed(min(at_ms, now_ms + limits.FAIRNESS_AHEAD_MAX_MS), front_ms)
+    return Placement(min(at_ms, now_ms + limits.FAIRNESS_AHEAD_MAX_MS), front_ms)
 
 
-def begin(now_ms: int) -> Placed:
+def begin(now_ms: int) -> Placement:
     """Give the first place where nobody waits; what was remembered is forgotten."""
-    return Placed(now_ms, now_ms)
+    return Placement(now_ms, now_ms)
 
 
 def is_in_line(record: ExecutionRecord) -> bool:

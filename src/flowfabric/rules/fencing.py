@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from flowfabric.contract.attempt import Answered
+from flowfabric.contract.attempt import FencedAnswer
 from flowfabric.contract.errors import ExecutionNotActive, LeaseExpired, LeaseRevoked, Refused, StaleLease
 from flowfabric.contract.payloads import Fence
 from flowfabric.contract.states import LifecyclePhase, OwnershipState
@@ -65,11 +65,11 @@ def answer_repetition(
     return None
 
 
-def answer_of(fence: Fence | None, operation: str, digest: str, reply: msgspec.Struct) -> Answered | None:
+def answer_of(fence: Fence | None, operation: str, digest: str, reply: msgspec.Struct) -> FencedAnswer | None:
     """Build what is remembered of an operation; unfenced operations by an operator are not repeated by fence."""
     if fence is None or fence.lease_id is None or fence.lease_epoch is None:
         return None
-    return Answered(
+    return FencedAnswer(
         operation=operation,
         lease_id=fence.lease_id,
         lease_epoch=fence.lease_epoch,

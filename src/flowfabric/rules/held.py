@@ -1,4 +1,4 @@
-"""What keeps work from running, each reason once: a pure function of what waiting executions say of themselves."""
+"""The reasons that keep work from running, each once: a pure function of the waiting runs' descriptions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the holder of a lease does to an execution: complete, fail, delay, wait, report progress.
+"""The lease holder's operations on a run: complete, fail, delay, wait, report progress.
 
 Guards and repetitions are in `fencing`.
 """

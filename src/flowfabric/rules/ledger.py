@@ -1,4 +1,4 @@
-"""Who spent what of a budget: entries in pages that are used again, so that the latest ones are kept."""
+"""A budget's spending by run: entries in pages that are reused, so that the latest ones are kept."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a step tells of a language model, read from what it returned, and sums of that.
+"""A step's use of a language model, read from its result, and sums of such uses.
 
 Nothing has to be set up: what the interfaces of models answer is understood, and so are objects with fields of the same
 names. Each field that is something else than expected counts as missing.
@@ -20,7 +20,7 @@ from flowfabric.rules.history import minute_of
 MODELS_MAX: Final = 100
 """Models that are told apart in a reply."""
 _AMOUNT_MAX: Final = 2**40
-"""Nobody reads, writes or pays more than that in one call."""
+"""No real call reads, writes or costs more."""
 
 T = TypeVar("T")
 
@@ -125,14 +125,14 @@ def add(uses: Iterable[ModelUse], model: str = "") -> ModelUse:
     )
 
 
-def summed(steps: Iterable[StepInfo], command: StepSumModels, since_ms: int) -> ModelsSummed:
+def sum_steps(steps: Iterable[StepInfo], command: StepSumModels, since_ms: int) -> ModelsSummed:
     """Add up what models did in steps that finished since the minute that is asked about."""
     from_ms = minute_of(command.from_ms)
     uses = (step.model for step in steps if step.model is not None and step.finished_at_ms >= from_ms)
-    return told(uses, command, since_ms)
+    return sum_uses(uses, command, since_ms)
 
 
-def told(uses: Iterable[ModelUse], command: StepSumModels, since_ms: int) -> ModelsSummed:
+def sum_uses(uses: Iterable[ModelUse], command: StepSumModels, since_ms: int) -> ModelsSummed:
     """Say what models did together and each."""
     models, from_ms = by_model(uses), minute_of(command.from_ms)
     return ModelsSummed(

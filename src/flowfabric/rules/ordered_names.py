@@ -70,7 +70,7 @@ def remove(view: View, registry: Subject, name: str) -> None:
 def _change(view: View, registry: Subject, name: str, by: int) -> None:
     """Write the piece that a name belongs to with it or without it: as two if it is too long, or not at all."""
     total = count(view, registry) + by
-    outline = _outline(view, registry) or _made(view, registry)
+    outline = _outline(view, registry) or _rebuild(view, registry)
     at = _place(outline, name)
     before = outline.numbers[at : at + 1]
     names = {each for number in before for each in _piece(view, registry, number)}
@@ -114,7 +114,7 @@ def _all(view: View, registry: Subject) -> list[str]:
     return sorted(name for kind, name in registry.documents if kind is DocumentKind.NAMED and name)
 
 
-def _made(view: View, registry: Subject) -> Outline:
+def _rebuild(view: View, registry: Subject) -> Outline:
     """Write the pieces anew."""
     names = _all(view, registry)
     registry.remove((DocumentKind.ORDERED, None))

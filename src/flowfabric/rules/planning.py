@@ -1,4 +1,4 @@
-"""What is stored of a flow that is created whole: each member's side of the graph, complete from the beginning."""
+"""The records of a workflow that is created whole: each member's side of the graph, complete from the start."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from flowfabric.rules.view import View
 
 WOKEN: Final = "S26 schedules are woken"
 _LATE_MAX_MS: Final = max(limits.SCHEDULE_STARTED_WITHIN_MS, limits.SCHEDULE_RETRY_MS)
-"""Who starts a run, or could not, looks at the schedule again within this time, whatever is due meanwhile."""
+"""After a start or a failed one, the schedule is checked again within this time, whatever is due meanwhile."""
 
 
 def audit(view: View, execution_id: ExecutionId, registry_id: ExecutionId) -> Iterator[tuple[str, str]]:

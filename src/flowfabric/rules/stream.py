@@ -35,7 +35,7 @@ class NewFrame(msgspec.Struct, frozen=True):
 
 
 class AppendDecision(msgspec.Struct, frozen=True, kw_only=True):
-    """What to write, and what to answer."""
+    """The writes and the reply of an append."""
 
     refusal: Refused | None = None
     reply: FramesAppended | None = None

@@ -8,8 +8,8 @@ from typing import NamedTuple
 from flowfabric.contract.execution import ExecutionInfo, ExecutionListTags, TagFound, TagsFound
 
 
-class Sought(NamedTuple):
-    """What a text asks for."""
+class TagSearch(NamedTuple):
+    """A search for tags."""
 
     name: str
     """The whole name, when `is_value`; otherwise the beginning of a name, or of a value."""
@@ -18,13 +18,13 @@ class Sought(NamedTuple):
     """It was written `name=val`."""
 
 
-def sought(text: str) -> Sought:
+def parse_search(text: str) -> TagSearch:
     """Read what somebody typed."""
     name, equals, value = text.strip().casefold().partition("=")
-    return Sought(name.strip(), value.strip(), is_value=bool(equals))
+    return TagSearch(name.strip(), value.strip(), is_value=bool(equals))
 
 
-def is_sought(wanted: Sought, name: str, value: str) -> bool:
+def is_sought(wanted: TagSearch, name: str, value: str) -> bool:
     """Say whether a tag is one of those that are looked for."""
     name, value = name.casefold(), value.casefold()
     if wanted.is_value:
@@ -36,7 +36,7 @@ def found_among(
     executions: Iterable[ExecutionInfo], command: ExecutionListTags, *, is_whole: bool
 ) -> TagsFound:
     """Return the tags of executions, which come newest first."""
-    wanted = sought(command.text)
+    wanted = parse_search(command.text)
     latest: dict[str, tuple[ExecutionInfo, int]] = {}
     for info in executions:
         for name, value in info.tags.items():

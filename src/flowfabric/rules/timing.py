@@ -23,7 +23,7 @@ class LastRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Pause(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Who had it paused."""
+    """The time and the author of a pause."""
 
     at_ms: int
     actor: str = ""
@@ -31,13 +31,13 @@ class Pause(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What is stored of a schedule."""
+    """A schedule as it is stored."""
 
     says: ScheduleDefinition
     after_ms: int
     """Instants up to this one have been decided about."""
     queue: tuple[int, ...] = ()
-    """Those that are to have a run which has not begun."""
+    """Due instants whose runs have not begun."""
     live: tuple[bytes, ...] = ()
     """Runs that may still go on, by their uuids."""
     last: LastRun | None = None

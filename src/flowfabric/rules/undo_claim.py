@@ -22,7 +22,7 @@ from flowfabric.rules.decision import Decision, Loaded
 from flowfabric.rules.lease_holder import accept
 
 REASON = "limit"
-"""What the history gives as the reason, and the record of who waits in line."""
+"""The reason in the history and in the record of a run that waits in line."""
 
 
 def turn_back(loaded: Loaded, fence: Fence, now_ms: int, until_ms: int | None = None) -> Decision[Any]:

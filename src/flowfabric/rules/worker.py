@@ -20,7 +20,7 @@ from flowfabric.contract.worker import (
 
 
 class WorkerDecision(msgspec.Struct, frozen=True, kw_only=True):
-    """What to store and what to answer."""
+    """The writes and the reply of an operation on a worker."""
 
     refusal: Refused | None = None
     reply: WorkerRegistered | WorkerRefreshed | WorkerExpired | None = None

@@ -37,7 +37,7 @@ _SECRET: Final = frozenset({"waitpoint_token", "code"})
 _OURS: Final = frozenset({"is_known", "may_change"})
 """Fields that the server sets."""
 _CREATING: Final = frozenset({"execution", "flow", "edge"})
-"""What is submitted has a history of its own, with its creator."""
+"""Submissions need no entry: their own history names their creator."""
 
 Write = Callable[[Sequence[AuditEntry], int], Awaitable[None]]
 
@@ -100,9 +100,9 @@ class Audit:
         """Note what somebody may not do. Reads are left out: pages ask for all that they might show."""
         if operation.scope is not Scope.READ and error not in self._noted:
             about = _about(command) if command is not None else None
-            self.refused(request, error, operation.name, sender.name, about)
+            self.note_refusal(request, error, operation.name, sender.name, about)
 
-    def refused(
+    def note_refusal(
         self,
         request: Request,
         error: FlowFabricError,
@@ -121,13 +121,13 @@ class Audit:
     async def logged_in(self, request: Request, name: str, error: FlowFabricError | None) -> None:
         """Note what came of a login at the dashboard."""
         if error is not None:
-            self.refused(request, error, name=name)
+            self.note_refusal(request, error, name=name)
         else:
             await self._put(_entry(request, actor=name, operation=LOGIN))
 
     def _put(self, entry: AuditEntry) -> asyncio.Future[None]:
         """Log an entry, and have it stored with all others that come meanwhile, if any are kept."""
-        _said(entry)
+        _log_entry(entry)
         stored: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         if not self._keep_ms:
             stored.set_result(None)
@@ -157,7 +157,7 @@ class Audit:
             await asyncio.wait((self._writing,))
 
 
-def _said(entry: AuditEntry) -> None:
+def _log_entry(entry: AuditEntry) -> None:
     fields = msgspec.structs.asdict(entry)
     del fields["at_ms"]
     _LOG.info("audit", **{name: value for name, value in fields.items() if value})

@@ -1,4 +1,4 @@
-"""What a token that is bound to namespaces or tasks may ask: nothing else exists for it.
+"""The reach of a token that is bound to namespaces or tasks: nothing else exists for it.
 
 Each command names a namespace, a task or an execution. Where a list names none, and the token is for a single one, that
 is put in. What must stay true: of what lies outside, an answer does not even say that it exists.
@@ -34,7 +34,7 @@ _LISTS: Final = {
     "schedule.list": "schedules",
     "worker.list": "workers",
 }
-"""What entries are called in replies that are trimmed: those of other tasks are left out."""
+"""The fields of replies from which the entries of other tasks are left out."""
 _Place = tuple[str, str]
 """Namespace and task of an execution; they never change."""
 

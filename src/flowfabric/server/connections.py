@@ -1,4 +1,4 @@
-"""What the connections of one server share: how many there may be, and how long each part of a request may take."""
+"""Limits that a server's connections share: their number, and the time for each part of a request."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from flowfabric.server.exchange import written
+from flowfabric.server.exchange import encode_headers
 from flowfabric.server.setting_values import KEEP_ALIVE_DEFAULT_S
 from flowfabric.server.waiting import Load
 
@@ -54,9 +54,9 @@ class Connections:
         self._looked_for_spare_at = now
         return True
 
-    def written(self, headers: list[tuple[bytes, bytes]]) -> bytes:
+    def encode_defaults(self, headers: list[tuple[bytes, bytes]]) -> bytes:
         """Return the headers of every answer as they are sent; uvicorn makes a new list of them each second."""
         if headers is not self._headers:
-            self._written = written(tuple(headers))
+            self._written = encode_headers(tuple(headers))
             self._headers = headers
         return self._written

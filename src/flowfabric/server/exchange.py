@@ -51,7 +51,7 @@ class Outlet:
 
 
 class Connection(Protocol):
-    """What an exchange asks of the connection it belongs to."""
+    """An exchange's view of its connection."""
 
     flow: FlowControl
     outlet: Outlet
@@ -73,7 +73,7 @@ class Connection(Protocol):
         ...
 
 
-def written(headers: tuple[HeaderPair, ...]) -> bytes:
+def encode_headers(headers: tuple[HeaderPair, ...]) -> bytes:
     """Return headers as they are sent.
 
     Raises: RuntimeError for what would not be one header.
@@ -84,7 +84,7 @@ def written(headers: tuple[HeaderPair, ...]) -> bytes:
     return b"".join(b"%b: %b\r\n" % (name.lower(), value) for name, value in headers)
 
 
-_written_before: Final = lru_cache(maxsize=256)(written)
+_written_before: Final = lru_cache(maxsize=256)(encode_headers)
 
 
 def _says_close(headers: tuple[HeaderPair, ...]) -> bool:
@@ -137,7 +137,7 @@ class Exchange:
         self._is_old: bool = is_old
         """The client knows neither chunks nor answers before the answer."""
         self._left: int | None = 0
-        """What is still to come of the body; None when it ends with the connection."""
+        """Bytes of the body that are still to come; None when it ends with the connection."""
 
     # What the connection reports -----------------------------------------------------------------------------------
 
@@ -266,7 +266,7 @@ class Exchange:
     # ---------------------------------------------------------------------------------------------------------------
 
     def _start(self, connection: Connection, status: int, headers: tuple[HeaderPair, ...]) -> None:
-        fixed = written(headers)
+        fixed = encode_headers(headers)
         length = next((value for name, value in headers if name.lower() == b"content-length"), None)
         more = b""
         if length is not None:

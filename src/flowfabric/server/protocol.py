@@ -27,15 +27,15 @@ from flowfabric.contract.errors import (
 )
 from flowfabric.server.answers import of_error
 from flowfabric.server.connections import SPARE_AFTER_S, Connections
-from flowfabric.server.exchange import ARRIVED, LOG, WHOLE, Exchange, Outlet, written
+from flowfabric.server.exchange import ARRIVED, LOG, WHOLE, Exchange, Outlet, encode_headers
 from flowfabric.server.requests import HEADER_BYTES_MAX, Scope
 
 HEADER_SLACK_BYTES: Final = 4 * 1024
 REQUEST_BYTES_MAX: Final = 2 * limits.BODY_BATCH_MAX
-"""What may follow the headers of one request, chunk framing and trailers included."""
+"""Most bytes after the headers of one request, chunk framing and trailers included."""
 LINGERING_MAX: Final = 256
 PROGRESS_BYTES_MIN: Final = 64 * 1024
-"""What a slow reader must take of its answer within the time for a stalled write, to go on."""
+"""A slow reader must take this much of its answer within the time for a stalled write."""
 AHEAD_MAX: Final = 16
 """Requests that wait for those before them while more is read."""
 _LENGTHS: Final = (b"content-length", b"transfer-encoding")
@@ -74,7 +74,7 @@ class _DeadlineProtocol(HttpToolsProtocol):
         self._answering: Exchange | None = None
         """The exchange that began last: the one under way."""
         self._refusal: FlowFabricError | None = None
-        """What is said after the answers that are due, to what came behind them and cannot be read."""
+        """The error for an unreadable request. It is sent after the answers to the requests before it."""
         self._request_unfinished = False
         self._retiring = False
         """The next answer is the last one, and so is a short silence."""
@@ -271,7 +271,7 @@ class _DeadlineProtocol(HttpToolsProtocol):
         return (self._retiring or self.shared.load.is_leaving) and exchange is self.cycle
 
     def common_headers(self) -> bytes:
-        return self.shared.written(self.server_state.default_headers)
+        return self.shared.encode_defaults(self.server_state.default_headers)
 
     def on_response_complete(self) -> None:
         self.server_state.total_requests += 1
@@ -356,7 +356,7 @@ class _DeadlineProtocol(HttpToolsProtocol):
         exchange: Exchange | None = self.cycle
         if exchange is None or exchange.response_complete or not exchange.response_started:
             answer = of_error(error)
-            headers = written(tuple(pair for pair in answer.headers if pair[0] != b"connection"))
+            headers = encode_headers(tuple(pair for pair in answer.headers if pair[0] != b"connection"))
             self.transport.write(
                 b"%s%scontent-length: %d\r\nconnection: close\r\n\r\n%s"
                 % (STATUS_LINE[answer.status], headers, len(answer.body), answer.body)

@@ -82,7 +82,7 @@ class ServerSettings(msgspec.Struct, frozen=True, kw_only=True):
     waitpoint_secrets: Secrets = ()
     """They sign the tokens of waitpoints; checked here, and read from the environment by whoever signs."""
     public_url: str = ""
-    """What approval links begin with; checked here, and read from the environment by whoever makes them."""
+    """The beginning of approval links. It is checked here; their makers read it from the environment."""
     notice_url: str = ""
     """Where notices go; it may hold a secret. Empty: nowhere."""
     notice_secret: str = ""
@@ -129,13 +129,13 @@ class ServerSettings(msgspec.Struct, frozen=True, kw_only=True):
         Raises: `Misuse`, naming the variable or override.
         """
         _refuse_variables(environ)
-        given = _Given(environ, overrides)
+        given = _Sources(environ, overrides)
         values: dict[str, Any] = {
             "store": read_store(given.override("store"), given.variable),
         }
         values["tokens"], values["token_file"] = _tokens(given)
         values["host"], values["port"] = _listen(given)
-        values["single_sign_on"] = given.typed("single_sign_on", SingleSignOn) or read_single_sign_on(
+        values["single_sign_on"] = given.override_of("single_sign_on", SingleSignOn) or read_single_sign_on(
             given.variable
         )
         partitions = _partitions(given)
@@ -154,8 +154,8 @@ class ServerSettings(msgspec.Struct, frozen=True, kw_only=True):
         return settings
 
 
-class _Given:
-    """What was said about each setting: (where it was said, the text)."""
+class _Sources:
+    """The text of each setting, with its source."""
 
     def __init__(self, environ: Mapping[str, str], overrides: Mapping[str, Any]) -> None:
         known = {*ServerSettings.__struct_fields__, "listen"}
@@ -192,7 +192,7 @@ class _Given:
         name = self._variables.get(field)
         return self.override(field) or (self.variable(name) if name is not None else None)
 
-    def typed(self, field: str, kind: type[T]) -> T | None:
+    def override_of(self, field: str, kind: type[T]) -> T | None:
         """Return an override that is of this type already."""
         value = self._overrides.get(field)
         if value is not None and not isinstance(value, kind):
@@ -231,8 +231,8 @@ def _nearest(name: str) -> str:
 # What several variables say ---------------------------------------------------------------------------------------
 
 
-def _partitions(given: _Given) -> PartitionCounts | None:
-    typed = given.typed("partitions", PartitionCounts)
+def _partitions(given: _Sources) -> PartitionCounts | None:
+    typed = given.override_of("partitions", PartitionCounts)
     if typed is not None:
         return typed
     counts: dict[str, int] = {}
@@ -243,7 +243,7 @@ def _partitions(given: _Given) -> PartitionCounts | None:
     return PartitionCounts(**counts) if counts else None
 
 
-def _listen(given: _Given) -> Address:
+def _listen(given: _Sources) -> Address:
     found = given.find("listen")
     host, port = read_address(*found) if found is not None else read_address("listen", LISTEN_DEFAULT)
     host_only = given.override("host")
@@ -255,7 +255,7 @@ def _listen(given: _Given) -> Address:
     return host, port
 
 
-def _tokens(given: _Given) -> tuple[tuple[str, ...], Path | None]:
+def _tokens(given: _Sources) -> tuple[tuple[str, ...], Path | None]:
     said = given.override("tokens"), given.override("token_file")
     if said == (None, None):
         said = given.variable("FF_API_TOKEN"), given.variable("FF_API_TOKEN_FILE")

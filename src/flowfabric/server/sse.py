@@ -51,14 +51,14 @@ async def is_over(stores: Stores, command: StreamTail | ChangeRead) -> bool:
         return False
     command = msgspec.structs.replace(command, wait_ms=0, limit=1)
     page = await stores.stream.tail(command)
-    before = _stepped(command.after or "", -1)
+    before = _step_cursor(command.after or "", -1)
     if page.frames or page.trimmed or page.closed_at_ms is None or before is None:
         return False
     last = await stores.stream.tail(msgspec.structs.replace(command, after=before))
     return not last.frames and not last.trimmed
 
 
-def _stepped(cursor: str, step: int) -> str | None:
+def _step_cursor(cursor: str, step: int) -> str | None:
     """Return the cursor so many places further within its millisecond, if there is such a place."""
     start, separator, number = cursor.rpartition("-")
     place = int(number) + step if separator else -1
@@ -115,7 +115,7 @@ def _events(page: FramePage | ChangePage, *, whole_run: bool) -> tuple[bytes, bo
         return b": waiting\n\n", False
     reason = page.closed_reason.value if page.closed_reason is not None else None
     closed: dict[str, Any] = {"closed_at_ms": page.closed_at_ms, "closed_reason": reason}
-    return _event("closed", _ENCODER.encode(closed), _stepped(page.next_cursor, 1)), True
+    return _event("closed", _ENCODER.encode(closed), _step_cursor(page.next_cursor, 1)), True
 
 
 async def stream(

@@ -1,4 +1,4 @@
-"""What `FF_SSO_*` say: where people log in, and what their groups may do.
+"""The settings `FF_SSO_*`: the provider at which people log in, and the rights of their groups.
 
 What must stay true: the client's secret is in no message and no representation.
 """

@@ -42,7 +42,7 @@ _POOL_SIZE: Final = "FF_POSTGRES_POOL_SIZE"
 _NAMES: Final = {SQLITE: ("FF_SQLITE_PATH",), VALKEY: _WHERE, POSTGRES: ("FF_POSTGRES_URL",)}
 """The variables that name each kind of store, when FF_STORE does not."""
 _MORE: Final = {SQLITE: (), VALKEY: _WHO, POSTGRES: (*_WHO, _POOL_SIZE)}
-"""Those that add something to its URL."""
+"""The variables that add something to each store's URL."""
 _TITLES: Final = {SQLITE: "SQLite", VALKEY: "Valkey", POSTGRES: "Postgres"}
 _FORMS: Final = (
     "write sqlite:///file.db, valkey://host:port/0, valkey+cluster://host:port,host:port or "
@@ -61,13 +61,13 @@ def read_store(override: Said | None, variable: Find) -> str:
     Raises: `Misuse`, naming the variable or override.
     """
     if override is not None:
-        return _completed(_checked(*override), variable)
+        return _complete_url(_check_url(*override), variable)
     said, kind = variable("FF_STORE"), _kind(variable("FF_BACKEND"))
     if said is not None:
         for name in (name for names in _NAMES.values() for name in names):
             if variable(name) is not None:
                 raise misuse("FF_STORE", f"and {name} both name a store", "unset one of the two")
-        url = _checked(*said)
+        url = _check_url(*said)
         if kind is not None and kind_of(url) != kind:
             raise misuse("FF_STORE", f"does not agree with FF_BACKEND={kind}", "unset FF_BACKEND")
         kind = kind_of(url)
@@ -78,7 +78,7 @@ def read_store(override: Said | None, variable: Find) -> str:
     else:
         url = _sqlite(variable("FF_SQLITE_PATH"))
     _refuse_others(kind or SQLITE, variable)
-    return _completed(url, variable)
+    return _complete_url(url, variable)
 
 
 def _refuse_others(kind: str, variable: Find) -> None:
@@ -99,7 +99,7 @@ def _refuse_others(kind: str, variable: Find) -> None:
             )
 
 
-def _completed(url: str, variable: Find) -> str:
+def _complete_url(url: str, variable: Find) -> str:
     """Return the URL with what is said apart from it."""
     match kind_of(url):
         case kind if kind == VALKEY:
@@ -117,7 +117,7 @@ def asking(url: str, required: Durability | None) -> str:
     return with_option(url, "durability", required.value)
 
 
-def _checked(where: str, text: str) -> str:
+def _check_url(where: str, text: str) -> str:
     scheme, separator, _ = text.partition("://")
     if not separator:
         raise misuse(where, f"is not a URL: {ids.clip(text)!r}", _FORMS)

@@ -34,7 +34,7 @@ _PRINTABLE: Final = re.compile(r"[!-+\--~]+")
 
 
 class Bounds(msgspec.Struct, frozen=True):
-    """What a token is bound to. Without any, it is good for everything there is."""
+    """The namespaces and tasks of a token. Without any, it is good for all."""
 
     namespaces: tuple[str, ...] = ()
     tasks: tuple[str, ...] = ()
@@ -71,7 +71,7 @@ class Token(msgspec.Struct, frozen=True):
 
 
 class Group(msgspec.Struct, frozen=True):
-    """What people of one group may do."""
+    """The rights of one group of people."""
 
     name: str
     """`*` is everybody."""

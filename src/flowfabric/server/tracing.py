@@ -21,7 +21,7 @@ def span(name: str, path: str, caller: str | None) -> AbstractContextManager[Any
     return trace.span(name, role="server", parent=caller or None, attributes={"op": name, "http.route": path})
 
 
-def traced(command: Any, caller: str | None) -> Any:
+def attach_trace(command: Any, caller: str | None) -> Any:
     """Let what a command creates belong to the caller's trace, or else to the current span's.
 
     A command may name another. A malformed trace of the caller counts as none, because whoever sends the header may

@@ -75,7 +75,7 @@ class Load:
         loop = asyncio.get_running_loop()
         ended: asyncio.Future[None] = loop.create_future()
         self._waiting.add(ended)
-        working, leaving = loop.create_task(call), loop.create_task(_gone(receive))
+        working, leaving = loop.create_task(call), loop.create_task(_wait_for_disconnect(receive))
         for task in (working, leaving):
             task.add_done_callback(lambda _: _settle(ended))
         if self.draining.is_set():
@@ -110,7 +110,7 @@ def _settle(ended: asyncio.Future[None]) -> None:
         ended.set_result(None)
 
 
-async def _gone(receive: Receive) -> None:
+async def _wait_for_disconnect(receive: Receive) -> None:
     while True:
         message = await receive()
         if message["type"] == "http.disconnect":

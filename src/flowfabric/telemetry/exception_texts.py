@@ -16,7 +16,7 @@ _BETWEEN: Final = re.compile(r"[ |+-]*(Traceback |During handling |The above exc
 _TYPE: Final = re.compile(r"([ |+-]*)([A-Za-z_][\w.]*)(?::.*)?$")
 
 
-def are_told() -> bool:
+def are_included() -> bool:
     """Say whether logs and reports have the texts of exceptions."""
     return os.environ.get(VARIABLE, "").strip().lower() not in _OFF
 

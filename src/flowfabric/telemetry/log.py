@@ -155,7 +155,7 @@ def _standard(name: str) -> Any:
 
 def _without_exception_texts(_logger: Any, _method: str, event: Any) -> Any:
     """Leave out what exceptions say, where that is wanted."""
-    if exception_texts.are_told():
+    if exception_texts.are_included():
         return event
     if TRACEBACK in event:
         event.pop("message", None)

@@ -82,7 +82,7 @@ def event_of(failed: FailedAttempt) -> dict[str, Any]:
     """Return the event that tells of a failed attempt."""
     found = _EXCEPTION.fullmatch(failed.message) if failed.traceback else None
     kind, message = (found[1], found[2] or "") if found is not None else (failed.category, failed.message)
-    if not exception_texts.are_told():
+    if not exception_texts.are_included():
         message = ""
     exception: dict[str, Any] = {
         "type": kind,

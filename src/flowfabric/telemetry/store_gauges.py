@@ -35,7 +35,7 @@ class Workers(NamedTuple):
 
 
 class StoreGauges(Collector):
-    """What was last read of one store; replaced as a whole."""
+    """The last reading of one store; replaced as a whole."""
 
     def __init__(self) -> None:
         self._pairs: set[tuple[str, str]] = set()
@@ -63,7 +63,7 @@ class StoreGauges(Collector):
         families = up, writable, counts, oldest, registered, slots, leases, stuck = _families()
         up.add_metric((), float(is_up))
         writable.add_metric((), float(is_writable))
-        for (state, lane, kind), (count, oldest_at_s) in self._bounded(tuple(executions)).items():
+        for (state, lane, kind), (count, oldest_at_s) in self._sum_by_labels(tuple(executions)).items():
             counts.add_metric((state, lane, kind), count)
             oldest.add_metric((state, lane, kind), oldest_at_s)
         for found in workers:
@@ -74,7 +74,7 @@ class StoreGauges(Collector):
             stuck.add_metric((found.namespace,), found.stuck)
         self._found = families
 
-    def _bounded(self, groups: tuple[Executions, ...]) -> dict[tuple[str, str, str], tuple[int, float]]:
+    def _sum_by_labels(self, groups: tuple[Executions, ...]) -> dict[tuple[str, str, str], tuple[int, float]]:
         """Add up what shares its labels. A pair keeps its own for as long as there are executions of it."""
         present = {(group.lane, group.kind) for group in groups}
         self._pairs &= present

@@ -36,9 +36,9 @@ def load_flow(reference: str, arguments: bytes = b"{}") -> FlowCreate:
     """
     place, name = split_reference(reference)
     module = import_place(reference, place)
-    found = _named(module, name) if name else _only(reference, module)
+    found = _find_flow(module, name) if name else _only(reference, module)
     if inspect.isfunction(found):
-        found = found(**_decoded(found, name, arguments))
+        found = found(**_decode_arguments(found, name, arguments))
     elif arguments != b"{}":
         raise Misuse(f"{reference} takes no arguments: only a function that returns a workflow does")
     if isinstance(found, Submitted):
@@ -52,7 +52,7 @@ def load_flow(reference: str, arguments: bytes = b"{}") -> FlowCreate:
     )
 
 
-def _named(module: ModuleType, name: str) -> Any:
+def _find_flow(module: ModuleType, name: str) -> Any:
     if name in vars(module):
         return vars(module)[name]
     for value in vars(module).values():
@@ -86,7 +86,7 @@ def _only(reference: str, module: ModuleType) -> Any:
     raise Misuse(f"which workflow of {reference}? {known}", next=f"name it after a colon, as in {EXAMPLE}")
 
 
-def _decoded(function: Any, name: str, arguments: bytes) -> dict[str, Any]:
+def _decode_arguments(function: Any, name: str, arguments: bytes) -> dict[str, Any]:
     """Turn JSON into what a function takes."""
     try:
         given = _ARGUMENTS.decode(arguments)

@@ -17,11 +17,11 @@ import msgspec
 from flowfabric.contract import payloads
 
 _MASK: Final = "**********"
-"""What secrets write instead of themselves."""
+"""Secrets are serialised as this text."""
 
 
 class Model(Protocol):
-    """What is used of a pydantic model."""
+    """The parts of a pydantic model that are used here."""
 
     model_config: dict[str, Any]
     model_fields: dict[str, Any]
@@ -132,13 +132,13 @@ class _Names(msgspec.Struct, frozen=True):
     """The names of a model's fields."""
 
     read_as: Mapping[str, str]
-    """Those that it writes and reads differently."""
+    """Fields that are written under one name and read under another."""
     computed: frozenset[str]
-    """Those that it writes and refuses."""
+    """Fields that are written, but refused as input."""
     kinds: Mapping[str, Any]
     """The annotations of its fields by the names that are written and read."""
     root: Any
-    """What the model consists of when it has no fields but one for all of it."""
+    """The type of a root model's only field."""
 
 
 @cache

@@ -1,4 +1,4 @@
-"""What a step raised, kept as plain JSON: for handlers that look at its fields, and to raise it again after a restart.
+"""A step's exception as plain JSON: handlers read its fields, and it is raised again after a restart.
 
 No code comes out of the store: an exception is made again only if its type is imported here, and without calling its
 `__init__`, which may take something else than what it passes on. Private fields that are no plain JSON are left out.

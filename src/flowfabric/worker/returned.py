@@ -1,4 +1,4 @@
-"""What handlers get back as the type they expect: results of steps by the function's annotation, signals by `type`."""
+"""Values in the types that handlers expect: results of steps by the function's annotation, signals by `type`."""
 
 from __future__ import annotations
 

@@ -333,9 +333,9 @@ async def test_what_claims_need(single: Server, clock: ManualClock) -> None:
             return int(found.partition("cmdstat_fcall:calls=")[2].partition(",")[0])
 
         await until(lambda: not store._hints._given)
-        await store._hints.settled()
+        await store._hints.wait_written()
         before = calls()
         command = replace(claiming(), claim_id=claim_id())
         await store.lease.claim(command)
-        await store._hints.settled()
+        await store._hints.wait_written()
         assert calls() - before <= 4

@@ -10,7 +10,7 @@ import pytest
 
 from flowfabric.backends.clock import ManualClock
 from flowfabric.backends.valkey import keys
-from flowfabric.backends.valkey.hints import Hint, Hints, Taken
+from flowfabric.backends.valkey.hints import Hint, HintBatch, Hints
 from flowfabric.backends.valkey.store import Store
 from flowfabric.contract.errors import InvalidInput
 from tests.backends.valkey.conftest import Opens
@@ -38,7 +38,7 @@ async def offer(hints: Hints, rid: str, scores: dict[int, int]) -> None:
     await hints.offer([(rid, partition, score, 1) for partition, score in scores.items()])
 
 
-def places(taken: Taken) -> list[tuple[str, int, float]]:
+def places(taken: HintBatch) -> list[tuple[str, int, float]]:
     """Return what was taken."""
     return [(hint.rid, hint.partition, float(hint.score)) for hint in taken.hints]
 
@@ -110,7 +110,7 @@ async def test_holds_run_out_each_in_its_time(hints: Hints, clock: ManualClock) 
     found: list[tuple[str, int, float]] = []
     for _ in range(4):
         taken = await hints.take((A,), 9)
-        found += places(Taken(None, None, [hint for hint in taken.hints if not hint.is_shared]))
+        found += places(HintBatch(None, None, [hint for hint in taken.hints if not hint.is_shared]))
         clock.advance(HOLD_MS // 4)
     assert found == [(A, 1, 11), (A, 3, 13)]
     late = await hints.take((B,), 9)

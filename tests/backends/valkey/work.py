@@ -48,7 +48,7 @@ def store_of(backend: ValkeyBackend) -> Store:
 
 async def settled(backend: ValkeyBackend) -> None:
     """Wait until other processes can know all timers that this one has made."""
-    await backend._hints.settled()
+    await backend._hints.wait_written()
 
 
 def in_partition(number: int) -> ExecutionId:

@@ -62,7 +62,7 @@ class Batch(msgspec.Struct, frozen=True, kw_only=True):
     """How many of the last parameters a command has any number of: it gives a sequence for each of them, and the
     function gets those of all commands one after the other."""
     statement: str | None = None
-    """What is executed instead of a function: it returns what one would."""
+    """SQL that runs in place of a function, with the same kind of result."""
 
 
 class _Command:

@@ -36,7 +36,7 @@ SETTINGS: Final = {
     "jit": "off",
     "enable_seqscan": "off",
 }
-"""What each session is set to, unless the URL says otherwise.
+"""The settings of each session, unless the URL has others.
 
 `synchronous_commit` is not among it: the server's setting, or the role's, decides about durability. Without sequential
 scans the plan of a prepared statement is still fit for a table that has grown since.

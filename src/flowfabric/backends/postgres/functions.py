@@ -33,7 +33,7 @@ _NEXT: Final = re.compile(r"(?m)^(?=CREATE (?:OR REPLACE )?FUNCTION )")
 _HEAD: Final = re.compile(r"CREATE (?:OR REPLACE )?FUNCTION ff\.([a-z_][a-z0-9_]*)\s*\(")
 _POLICY: Final = "owner's rights, pinned search path, no scans, nothing compiled"
 """Part of what identifies the functions: change it when what is done to all of them changes."""
-_SQL: Final = assets.named(PACKAGE, "sql/functions.sql")
+_SQL: Final = assets.load_statements(PACKAGE, "sql/functions.sql")
 
 _CLOCK: Final = """\
 CREATE FUNCTION ff.now_ms() RETURNS bigint
@@ -75,7 +75,7 @@ def statements(path: str, schema: str) -> Mapping[str, str]:
     """Return the named statements of a file of the package (`sql/queries/lane.sql`), fit to be executed."""
     return {
         name: in_schema(constants.fill(statement), schema)
-        for name, statement in assets.named(PACKAGE, path).items()
+        for name, statement in assets.load_statements(PACKAGE, path).items()
     }
 
 

@@ -35,11 +35,11 @@ PATIENCE_S: Final = 5.0
 """How long processes of an older version that are being stopped may take to be gone."""
 _LOOK_AGAIN_S: Final = 0.1
 
-_SQL: Final = assets.named(PACKAGE, "sql/migrate.sql")
+_SQL: Final = assets.load_statements(PACKAGE, "sql/migrate.sql")
 
 
 class Layout(msgspec.Struct, frozen=True, kw_only=True):
-    """What was decided when the store was made."""
+    """The choices that were fixed when the store was made."""
 
     store_id: str
     partitions: PartitionCounts
@@ -48,8 +48,8 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True):
     """Of finished executions, when nobody says."""
 
 
-class Stored(msgspec.Struct, frozen=True, kw_only=True):
-    """What a schema holds."""
+class SchemaState(msgspec.Struct, frozen=True, kw_only=True):
+    """The contents of a schema."""
 
     exists: bool
     """There is a schema of this name."""
@@ -71,7 +71,7 @@ class Stored(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """What has to be done to a schema."""
+    """The migrations that a schema needs."""
 
     is_new: bool
     steps: tuple[Migration, ...]
@@ -94,11 +94,11 @@ def sql(name: str, schema: str) -> str:
     return functions.in_schema(_SQL[name], schema)
 
 
-async def inspect(connection: Connection, schema: str) -> Stored:
+async def inspect(connection: Connection, schema: str) -> SchemaState:
     """Read what a schema holds; nothing is written."""
     row = await connection.fetchrow(_SQL["read_schema"], schema)
     assert row is not None, "a SELECT without FROM has one row"
-    found = Stored(
+    found = SchemaState(
         exists=row["exists"],
         is_store=row["has_ledger"],
         is_used=row["is_used"],
@@ -131,7 +131,7 @@ async def inspect(connection: Connection, schema: str) -> Stored:
 
 
 def plan(
-    stored: Stored,
+    stored: SchemaState,
     schema: str,
     *,
     manual_clock: bool = False,
@@ -168,7 +168,7 @@ def plan(
     return Plan(is_new=False, steps=steps, replaces_functions=stored.content_hash not in accepted)
 
 
-def check(stored: Stored, found: Plan, schema: str) -> bool:
+def check(stored: SchemaState, found: Plan, schema: str) -> bool:
     """Say whether opening has something to do to the schema, which whoever may does.
 
     Raises: Misuse when this role may not.
@@ -235,7 +235,7 @@ async def migrate(
                     await connection.execute(sql("hold_openers", schema))
                     _refuse_older(await presence.older_than(len(known), connection))
                 await connection.fetch(_SQL["act_as"], role)
-            roles = [quoted(role) for role in grant]
+            roles = [quote_name(role) for role in grant]
             if not found.is_empty:
                 roles += [row["role"] for row in await connection.fetch(_SQL["users"], schema)]
             for role in dict.fromkeys(roles):
@@ -253,7 +253,7 @@ async def migrate(
 async def check_roles(connection: Connection, roles: Sequence[str]) -> None:
     """Refuse roles that are not there."""
     for row in await connection.fetch(_SQL["unknown_roles"], list(roles)):
-        raise Misuse(f"role {quoted(row['role'])} does not exist: make it first (CREATE ROLE)")
+        raise Misuse(f"role {quote_name(row['role'])} does not exist: make it first (CREATE ROLE)")
 
 
 async def _wait_for_older(connection: Connection, schema: int) -> None:
@@ -313,7 +313,7 @@ async def _carry_out(
         await connection.execute(sql("insert_functions", schema), known.content_hash, VERSION, now_ms)
 
 
-def quoted(name: str) -> str:
+def quote_name(name: str) -> str:
     """Return a name as an identifier in SQL."""
     return '"' + name.replace('"', '""') + '"'
 

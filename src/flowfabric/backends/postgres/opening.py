@@ -23,7 +23,7 @@ from flowfabric.backends.postgres.connecting import Where
 from flowfabric.backends.postgres.driver import ERRORS, Connection
 from flowfabric.backends.postgres.errors import UNREADABLE_URL, refused_at_opening
 from flowfabric.backends.postgres.functions import SCHEMA_DEFAULT
-from flowfabric.backends.postgres.migrate import Layout, Plan, Stored
+from flowfabric.backends.postgres.migrate import Layout, Plan, SchemaState
 from flowfabric.backends.postgres.pool import SIZE_DEFAULT, SIZE_MAX
 from flowfabric.backends.postgres.server_check import Server
 from flowfabric.backends.upgraded import tell_upgraded
@@ -252,7 +252,7 @@ async def look(connection: Connection, target: Target) -> Server:
     return server
 
 
-async def _look_around(connection: Connection, target: Target) -> tuple[Server, Stored]:
+async def _look_around(connection: Connection, target: Target) -> tuple[Server, SchemaState]:
     """Look at the server and at the schema, which takes a moment or else the server is not there."""
     async with within(ANSWER_TIMEOUT_S):
         return await look(connection, target), await migrate.inspect(connection, target.schema)

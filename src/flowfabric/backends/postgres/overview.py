@@ -71,7 +71,7 @@ class PostgresOverviews:
     async def list_tags(self, command: ExecutionListTags) -> TagsFound:
         """Find tags by the beginning of their name or value; that of the latest run comes first."""
         command.check()
-        wanted = tag_rules.sought(command.text)
+        wanted = tag_rules.parse_search(command.text)
         begins = wanted.name, wanted.value if wanted.is_value else None
         found = await self._calls.rows(
             self._sql["tags"], command.namespace, *begins, TAGS_MAX, command.limit + 1

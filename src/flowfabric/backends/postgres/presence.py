@@ -1,4 +1,4 @@
-"""Who has a store open, and of which version: each connection names the schema that its process knows.
+"""The processes that have a store open: each connection names the schema version that its process knows.
 
 Everybody may read these names. A process whose URL gives it another name is not seen; after a migration that it knows
 nothing of, its calls go through functions that know the new tables, or are refused where they no longer fit.
@@ -12,7 +12,7 @@ from typing import Final
 from flowfabric.backends import assets, holders
 from flowfabric.backends.postgres.driver import Connection
 
-_SQL: Final = assets.named("flowfabric.backends.postgres", "sql/presence.sql")
+_SQL: Final = assets.load_statements("flowfabric.backends.postgres", "sql/presence.sql")
 _NAME: Final = re.compile(r"flowfabric(?: listener)?(?:/([0-9]+))?")
 """The first versions named no schema."""
 
@@ -31,4 +31,4 @@ async def older_than(schema: int, connection: Connection) -> list[str]:
         name = _NAME.fullmatch(row["name"])
         if name is not None and int(name[1] or 0) < schema:
             found.append(row["address"])
-    return holders.named(found)
+    return holders.describe_peers(found)

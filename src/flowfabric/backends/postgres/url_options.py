@@ -1,4 +1,4 @@
-"""What a URL's options mean that are not this engine's own: URLs are often pasted that were made for other clients.
+"""Options of other clients in a URL, and their meaning here: URLs are often pasted from elsewhere.
 
 An option is the driver's, a setting of the server, or one that this driver does not have. Of the last kind some change
 nothing that matters, and are left out; others ask for security that there would not be, and are refused by name. What
@@ -62,10 +62,10 @@ _FULL: Final = "verify-full"
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
-    """What is left of a URL's options."""
+    """A URL's options, without the ones that mean nothing here."""
 
     driver: tuple[tuple[str, str], ...]
-    """What the driver reads."""
+    """The options for the driver."""
     settings: tuple[tuple[str, str], ...]
     """Settings of the server."""
     trusts_system: bool

@@ -27,7 +27,7 @@ from flowfabric.contract.states import LaneState, PublicState
 from flowfabric.contract.worker import WorkerRecord
 
 
-class Surrounded(NamedTuple):
+class RunInContext(NamedTuple):
     """An execution with what tells why it is not running."""
 
     loaded: Loaded
@@ -43,7 +43,7 @@ class Surrounded(NamedTuple):
 
 
 class Executions(Protocol):
-    """What a store loads of an execution."""
+    """A store's reads of a run."""
 
     async def load(self, execution_id: ExecutionId) -> Loaded:
         """Load its records."""
@@ -61,7 +61,7 @@ class Executions(Protocol):
         """Load its records and its result, if it has one."""
         ...
 
-    async def load_surrounded(self, execution_id: ExecutionId) -> Surrounded:
+    async def load_surrounded(self, execution_id: ExecutionId) -> RunInContext:
         """Load its records and what is around it."""
         ...
 

@@ -28,7 +28,7 @@ FIRST: Place = (-1, str(UUID(int=0)))
 
 
 class Leases(Protocol):
-    """What a store loads of leases."""
+    """A store's reads of leases."""
 
     async def load_history(self, execution_id: ExecutionId, after: int, count: int) -> Sequence[LeaseEvent]:
         """Load events after one, oldest first, at most so many."""

@@ -26,7 +26,7 @@ from flowfabric.contract.stream import (
 
 
 class Streams(Protocol):
-    """What a store loads of streams."""
+    """A store's reads of streams."""
 
     async def load_page(self, execution_id: ExecutionId, attempt_index: int | None, span: Range) -> FramePage:
         """Load a page of an attempt's frames, or of those of the whole run."""
@@ -49,7 +49,7 @@ class StreamReads:
         """Read frames between two cursors."""
         command.check()
         span = range_of_read(command)
-        return await self._limited(
+        return await self._read_within_limit(
             lambda: self._streams.load_page(command.execution_id, command.attempt_index, span)
         )
 
@@ -61,7 +61,7 @@ class StreamReads:
         def look() -> Awaitable[FramePage]:
             return self._streams.load_page(command.execution_id, command.attempt_index, span)
 
-        first = await self._limited(look)
+        first = await self._read_within_limit(look)
         if command.wait_ms == 0 or is_enough(first):
             return first
         return await self._wait_for(
@@ -82,7 +82,7 @@ class StreamReads:
             last_updated_at_ms=stream.last_updated_at_ms,
         )
 
-    async def _limited(self, read: Callable[[], Awaitable[FramePage]]) -> FramePage:
+    async def _read_within_limit(self, read: Callable[[], Awaitable[FramePage]]) -> FramePage:
         """Refuse more reads at once than the store can serve soon."""
         if self._reading >= limits.STREAM_READS_QUEUED_MAX:
             raise ResourceExhausted("too many stream reads at once: try again shortly", retry_after_ms=25)

@@ -25,7 +25,7 @@ from flowfabric.contract.policies import KindDefaults
 from flowfabric.contract.states import LANE_ACCEPTS_CLAIMS, LaneState
 from flowfabric.rules import lane as lane_rules
 
-_SQL: Final = assets.named("flowfabric.backends.sqlite", "sql/catalog.sql")
+_SQL: Final = assets.load_statements("flowfabric.backends.sqlite", "sql/catalog.sql")
 _REMEMBERED_MAX: Final = 20_000
 
 Head = tuple[int, int, bytes, int]

@@ -18,9 +18,9 @@ from flowfabric.contract.errors import InvalidInput
 from flowfabric.contract.execution import ExecutionInfo
 from flowfabric.rules import execution as rules
 
-_SQL: Final = assets.named("flowfabric.backends.sqlite", "sql/change.sql")
+_SQL: Final = assets.load_statements("flowfabric.backends.sqlite", "sql/change.sql")
 BELL: Final = "changes"
-"""What readers of the feed wait for, as others wait for an execution."""
+"""The key on which readers of the feed wait, in place of a run's id."""
 LOOKED_AT_MAX: Final = 1_000
 RENEWED_EVERY_MS: Final = 60_000
 TRIM_STEP: Final = 500

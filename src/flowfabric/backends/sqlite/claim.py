@@ -31,7 +31,7 @@ from flowfabric.contract.payloads import Payload
 from flowfabric.contract.states import OwnershipState
 from flowfabric.rules import lease as rules
 
-_SQL: Final = assets.named("flowfabric.backends.sqlite", "sql/claim.sql")
+_SQL: Final = assets.load_statements("flowfabric.backends.sqlite", "sql/claim.sql")
 _HEADS: Final = _SQL["heads"]
 _LOAD: Final = _SQL["load"]
 _BEST: Final = _SQL["best"]
@@ -50,7 +50,7 @@ Candidate = tuple[int, bytes, bytes, str, bytes, int]
 def claim(transaction: Transaction, command: LeaseClaim) -> LeasesClaimed | None:
     """Lease up to `max_tasks` executions, best first; None: many had to end before there was one, so claim again."""
     if command.claim_id is not None:
-        again = _repeated(transaction, command)
+        again = _live_leases_of(transaction, command)
         if again:
             return LeasesClaimed(leases=again)
     routes = transaction.catalog.fitting(transaction, command)
@@ -107,7 +107,7 @@ def view(transaction: Transaction, row: Row, payload: Payload, *, is_new: bool =
     return rules.view(row.loaded, payload, frame_sequence)
 
 
-def _repeated(transaction: Transaction, command: LeaseClaim) -> tuple[Lease, ...]:
+def _live_leases_of(transaction: Transaction, command: LeaseClaim) -> tuple[Lease, ...]:
     """Return the leases of this claim id that still live."""
     holder = f"{command.namespace} {command.worker_instance}"
     found: list[tuple[Row, Lease]] = []

@@ -25,7 +25,7 @@ from flowfabric.contract.ids import ExecutionId, PartitionCounts
 from flowfabric.rules import execution as rules
 from flowfabric.rules.decision import Decision
 
-_SQL: Final = assets.named("flowfabric.backends.sqlite", "sql/create.sql")
+_SQL: Final = assets.load_statements("flowfabric.backends.sqlite", "sql/create.sql")
 CHUNK: Final = 64
 """Items of a batch that run without other operations in between."""
 

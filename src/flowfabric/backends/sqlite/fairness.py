@@ -14,7 +14,7 @@ from flowfabric.contract.execution import ExecutionDefinition, ExecutionRecord
 from flowfabric.contract.fairness import step_ms
 from flowfabric.rules import fairness as rules
 
-_SQL: Final = assets.named("flowfabric.backends.sqlite", "sql/fairness.sql")
+_SQL: Final = assets.load_statements("flowfabric.backends.sqlite", "sql/fairness.sql")
 
 Line = tuple[str, str, int]
 """Namespace, lane and priority."""

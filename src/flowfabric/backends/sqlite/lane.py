@@ -14,7 +14,7 @@ from flowfabric.backends.sqlite.writer import Transaction, Writer
 from flowfabric.contract.lane import LaneList, LanePage, LaneSetState, LaneStateSet
 from flowfabric.rules import lane as rules
 
-_SQL: Final = assets.named("flowfabric.backends.sqlite", "sql/lane.sql")
+_SQL: Final = assets.load_statements("flowfabric.backends.sqlite", "sql/lane.sql")
 
 
 class SqliteLanes:

@@ -40,7 +40,7 @@ ROOM_BYTES_MIN: Final = 1024 * 1024
 QUICK_CHECK_BYTES_MAX: Final = 16 * 1024 * 1024
 """Up to this size a file is looked through when it is opened, which takes some milliseconds."""
 
-_SQL: Final = assets.named(PACKAGE, "sql/opening.sql")
+_SQL: Final = assets.load_statements(PACKAGE, "sql/opening.sql")
 READ_HEADER: Final = _SQL["read_header"]
 BEGIN_READ: Final = _SQL["begin_read"]
 END_READ: Final = _SQL["commit"]

@@ -29,7 +29,7 @@ THREADS_MAX: Final = 3
 READ_PATIENCE_S: Final = 5.0
 _STEPS_BETWEEN_LOOKS: Final = 20_000
 
-_SQL: Final = assets.named(opening.PACKAGE, "sql/readers.sql")
+_SQL: Final = assets.load_statements(opening.PACKAGE, "sql/readers.sql")
 _BEGIN: Final = _SQL["begin"]
 _END: Final = _SQL["end"]
 

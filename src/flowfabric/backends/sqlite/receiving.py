@@ -16,9 +16,9 @@ from flowfabric.contract.payloads import Payload
 from flowfabric.contract.states import LifecyclePhase
 from flowfabric.contract.stream import Frame, StreamRecord, parse_attempt_cursor
 
-_CREATE: Final = assets.named("flowfabric.backends.sqlite", "sql/create.sql")
-_STREAM: Final = assets.named("flowfabric.backends.sqlite", "sql/stream.sql")
-_APPLY: Final = assets.named("flowfabric.backends.sqlite", "sql/apply.sql")
+_CREATE: Final = assets.load_statements("flowfabric.backends.sqlite", "sql/create.sql")
+_STREAM: Final = assets.load_statements("flowfabric.backends.sqlite", "sql/stream.sql")
+_APPLY: Final = assets.load_statements("flowfabric.backends.sqlite", "sql/apply.sql")
 
 
 class SqliteReceiver:

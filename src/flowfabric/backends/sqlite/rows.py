@@ -25,7 +25,7 @@ from flowfabric.contract.stream import StreamRecord
 from flowfabric.contract.worker import WorkerRecord
 from flowfabric.rules.decision import Loaded
 
-_SQL: Final = assets.named("flowfabric.backends.sqlite", "sql/rows.sql")
+_SQL: Final = assets.load_statements("flowfabric.backends.sqlite", "sql/rows.sql")
 _KINDS: Final = {kind.value: kind for kind in DocumentKind}
 
 encode: Final = msgspec.json.Encoder().encode

@@ -19,7 +19,7 @@ from flowfabric.contract.stream import FramePage, FramesAppended, StreamAppend, 
 from flowfabric.rules import stream as rules
 from flowfabric.rules.decision import Decision
 
-_SQL: Final = assets.named("flowfabric.backends.sqlite", "sql/stream.sql")
+_SQL: Final = assets.load_statements("flowfabric.backends.sqlite", "sql/stream.sql")
 
 
 class SqliteStreams:

@@ -11,9 +11,9 @@ from flowfabric.backends.sqlite.rows import Snapshot
 from flowfabric.backends.sqlite.writer import Transaction
 from flowfabric.contract import limits
 from flowfabric.contract.execution import ExecutionListTags, TagFound, TagsFound
-from flowfabric.rules.tags import Sought, sought
+from flowfabric.rules.tags import TagSearch, parse_search
 
-_SQL: Final = assets.named("flowfabric.backends.sqlite", "sql/overview.sql")
+_SQL: Final = assets.load_statements("flowfabric.backends.sqlite", "sql/overview.sql")
 Tag = tuple[str, str, str]
 """Name, value without letter case, and value."""
 
@@ -34,7 +34,7 @@ def note_tags(
 
 def list_tags(snapshot: Snapshot, command: ExecutionListTags) -> TagsFound:
     """Find tags by the beginning of their name or value; of each, at most a page of executions is counted."""
-    wanted = sought(command.text)
+    wanted = parse_search(command.text)
     found: list[tuple[int, int, Tag]] = []
     is_whole = True
     for looked_at, tag in enumerate(_tags(snapshot, wanted)):
@@ -48,10 +48,10 @@ def list_tags(snapshot: Snapshot, command: ExecutionListTags) -> TagsFound:
         if having:
             found.append((having[0][0], len(having), tag))
     found.sort(reverse=True)
-    return TagsFound(tags=tuple(_found(snapshot, *each) for each in found), is_whole=is_whole)
+    return TagsFound(tags=tuple(_describe_tag(snapshot, *each) for each in found), is_whole=is_whole)
 
 
-def _found(snapshot: Snapshot, seq: int, count: int, tag: Tag) -> TagFound:
+def _describe_tag(snapshot: Snapshot, seq: int, count: int, tag: Tag) -> TagFound:
     partition, uuid, created_at_ms = snapshot.first(_SQL["created"], (seq,))
     return TagFound(
         tag=f"{tag[0]}={tag[2]}",
@@ -61,7 +61,7 @@ def _found(snapshot: Snapshot, seq: int, count: int, tag: Tag) -> TagFound:
     )
 
 
-def _tags(snapshot: Snapshot, wanted: Sought) -> Iterator[Tag]:
+def _tags(snapshot: Snapshot, wanted: TagSearch) -> Iterator[Tag]:
     """Yield the different tags that are looked for, each once, by steps from one to the next."""
     if wanted.is_value:
         yield from _of_name(snapshot, wanted.name, wanted.value)

@@ -1,4 +1,4 @@
-"""What the engine's timers see: what is due, when the next thing is, and housekeeping in bounded steps."""
+"""The store's side of the engine's timers: due entries, the next deadline, and housekeeping in bounded steps."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from flowfabric.contract.backend import Due, DueBatch, DueKind
 from flowfabric.contract.ids import Namespace, WorkerInstance
 from flowfabric.rules import execution as rules
 
-_SQL: Final = assets.named("flowfabric.backends.sqlite", "sql/timers.sql")
+_SQL: Final = assets.load_statements("flowfabric.backends.sqlite", "sql/timers.sql")
 SWEEP_STEP: Final = 500
 SWEEP_STEPS_MAX: Final = 20
 FREE_PAGES_KEPT: Final = 256

@@ -26,14 +26,14 @@ from flowfabric.backends.sqlite import opening
 from flowfabric.backends.sqlite.opening import Target
 from flowfabric.contract.errors import Unavailable
 
-_SQL: Final = assets.named(opening.PACKAGE, "sql/wal.sql")
+_SQL: Final = assets.load_statements(opening.PACKAGE, "sql/wal.sql")
 
 CHANGES_MAX: Final = 6_000
 """Row changes after which the log is copied back."""
 GROWTH_BYTES_MAX: Final = 6 * 1024 * 1024
 """Growth of the log's file after which it is copied back."""
 KEEP_BYTES: Final = 6 * 1024 * 1024
-"""What is left of the log's file when it is started over."""
+"""The size of the log's file after it is started over."""
 REFUSE_BYTES: Final = 256 * 1024 * 1024
 PATIENCE_S: Final = 0.25
 """How long commits wait at most for readers to end, so that a log that has grown can be started over."""
@@ -44,14 +44,14 @@ PATIENCE_SHARE: Final = 0.05
 _RETRY_S: Final = 0.25
 _LOOK_S: Final = 0.001
 _READ_S: Final = 0.005
-"""What most reads take at most."""
+"""Most reads end within this time."""
 
 Locked = Callable[[], AbstractContextManager[sqlite3.Connection]]
 """Holds the store's write lock, in a transaction of the connection that it gives."""
 
 
 class Log:
-    """What the writer knows about the log of its store, and the connection that copies it back."""
+    """The writer's view of the write-ahead log, and the connection that checkpoints it."""
 
     def __init__(self, target: Target, *, refuse_bytes: int = REFUSE_BYTES) -> None:
         self._target = target

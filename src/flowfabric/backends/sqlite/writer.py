@@ -51,7 +51,7 @@ MOVED: Final = (
     "put it back, and service resumes by itself, or restart with the file that is there now"
 )
 
-_SQL: Final = assets.named(opening.PACKAGE, "sql/writer.sql")
+_SQL: Final = assets.load_statements(opening.PACKAGE, "sql/writer.sql")
 _BEGIN: Final = _SQL["begin"]
 _COMMIT: Final = _SQL["commit"]
 _ROLLBACK: Final = _SQL["rollback"]

@@ -34,7 +34,7 @@ RINGS_PER_CALL: Final = 500
 
 
 class ClaimBells:
-    """What wakes this process's claims. `start` it, `stop` it."""
+    """Wakes this process's claims, between `start` and `stop`."""
 
     def __init__(self, store: Store, hints: Hints) -> None:
         self._store = store
@@ -146,7 +146,7 @@ class ClaimBells:
                 if reply is None:
                     await self._look(rids)
                 else:
-                    self._popped(reply)
+                    self._on_pop(reply)
                 pause_s = PAUSE_S
             except FlowFabricError:
                 # Tokens may be lost with the connection: look at the hints once it is back.
@@ -177,7 +177,7 @@ class ClaimBells:
         for start in range(0, len(rids), RINGS_PER_CALL):
             await self._hints.ring(rids[start : start + RINGS_PER_CALL])
 
-    def _popped(self, reply: Any) -> None:
+    def _on_pop(self, reply: Any) -> None:
         name, tokens = reply
         bell = name.decode()
         if bell == self._own_bell:

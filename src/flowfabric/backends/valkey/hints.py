@@ -35,7 +35,7 @@ GIVEN_PER_CALL_MAX: Final = 256
 OFFERS_PER_CALL_MAX: Final = 500
 CLOSE_WITHIN_S: Final = 1.0
 DUE_KNOWN_MS: Final = 1_000
-"""What is known about a partition's earliest timer counts while that is at least so far ahead."""
+"""A partition's earliest known timer is trusted while it is at least this far ahead."""
 DUE_LATER_S: Final = 0.5
 """How long a timer that is far ahead, or later than the known one, waits to be told: it shares the call with others."""
 DUE_FAR_MS: Final = 5_000
@@ -52,12 +52,12 @@ class Hint(msgspec.Struct):
     partition: int
     score: bytes
     is_shared: bool
-    """Somebody else holds it: there may be nothing left."""
+    """Another claim holds it too, so no work may be left."""
     held_until: bytes = b""
 
 
-class Taken(msgspec.Struct, frozen=True):
-    """What a look at the hints found."""
+class HintBatch(msgspec.Struct, frozen=True):
+    """The hints that one search has taken."""
 
     version: int | None
     """Of the catalog, where nothing was found."""
@@ -68,7 +68,7 @@ class Taken(msgspec.Struct, frozen=True):
     """The claim was made before, in these partitions; no hint was taken."""
 
 
-class _Given(msgspec.Struct, frozen=True):
+class _HintReturn(msgspec.Struct, frozen=True):
     """A hint on its way back."""
 
     rid: str
@@ -95,13 +95,13 @@ class Hints:
         self._catalog = store.catalog
         self._spawn = store.spawn
         self._clock = store.clock
-        self._given: list[_Given] = []
+        self._given: list[_HintReturn] = []
         self._give_back: asyncio.Handle | None = None
         self._give_back_at_s = 0.0
         self._offers: dict[tuple[str, int], _Offer] = {}
         self._offering: asyncio.Task[None] | None = None
         self._late_offers: dict[tuple[str, int], _Offer] = {}
-        """What could not be written so far."""
+        """Offers that could not be written yet."""
         self._dues: dict[int, int] = {}
         self._due_offering: asyncio.Task[None] | None = None
         self._late_dues: dict[int, int] = {}
@@ -110,7 +110,7 @@ class Hints:
         self._doubts: set[tuple[Partition, str | None]] = set()
         """Where a call may have changed something without saying so, and in which route."""
         self._is_late: bool = False
-        """Somebody sees to what is late."""
+        """A task is writing the late entries."""
         self._due_known: dict[int, int] = {}
         self._topics: Final[dict[str, Topic]] = {}
         self._rids: Final[dict[Topic, str]] = {}
@@ -130,7 +130,7 @@ class Hints:
         claim_id: str | None = None,
         is_again: bool = False,
         keep_ms: int = 0,
-    ) -> Taken:
+    ) -> HintBatch:
         """Take up to `most` of the best hints of some routes; what is to be given back goes along.
 
         With a `claim_id` the partitions are remembered for `keep_ms`; a claim that is known is answered as `repeated`
@@ -163,7 +163,7 @@ class Hints:
         )
         if bound == b"repeated":
             partitions = {int(number) for number in found[0].split()}
-            return Taken(version, None, [], tuple(sorted(partitions)))
+            return HintBatch(version, None, [], tuple(sorted(partitions)))
         held_until = found[0] or b""
         hints = [
             Hint(
@@ -171,14 +171,14 @@ class Hints:
             )
             for at in range(1, len(found), 4)
         ]
-        return Taken(version, float(bound) if bound is not None else None, hints)
+        return HintBatch(version, float(bound) if bound is not None else None, hints)
 
     def give_back(self, hint: Hint, head: int | None, depth: int) -> None:
         """Give a hint back with the score of the index's head now (None: it is empty) and how much it has."""
         hold = b"" if hint.is_shared else b"%b %b" % (hint.score, hint.held_until)
         if hint.is_shared and head is None:
             return
-        self._given.append(_Given(hint.rid, hint.partition, hold, head, depth))
+        self._given.append(_HintReturn(hint.rid, hint.partition, hold, head, depth))
         loop = asyncio.get_running_loop()
         at_s = loop.time() + (GIVE_BACK_EMPTY_AFTER_S if head is None else GIVE_BACK_AFTER_S)
         if self._give_back is None or at_s < self._give_back_at_s:
@@ -289,7 +289,7 @@ class Hints:
         """Return the route of a topic that `topic` has returned before."""
         return self._rids.get(topic)
 
-    async def resumed(self, lane: str) -> None:
+    async def announce_resume(self, lane: str) -> None:
         """Wake those who wait for work of a lane that gives it out again."""
         await self.ring([route.rid for route in self._catalog.routes_of(lane)])
 
@@ -325,7 +325,7 @@ class Hints:
             return False
         return at_ms > time.monotonic() * 1_000 + self._ahead_ms + by_ms
 
-    async def settled(self) -> None:
+    async def wait_written(self) -> None:
         """Wait until everything that this process makes known at once is written."""
         if self._writes:
             # Whoever stops waiting leaves the writes alone: others wait for them.

@@ -43,14 +43,14 @@ class Loader:
         loading = self._loading.get(where)
         if loading is None:
             loading = self._loading[where] = asyncio.create_task(self._load(slot))
-            loading.add_done_callback(lambda task: self._loaded(where, task))
+            loading.add_done_callback(lambda task: self._end_loading(where, task))
         await asyncio.shield(loading)
 
     async def close(self) -> None:
         """Wait until nothing of this is under way."""
         await asyncio.gather(*self._loading.values(), return_exceptions=True)
 
-    def _loaded(self, where: str | None, task: asyncio.Task[None]) -> None:
+    def _end_loading(self, where: str | None, task: asyncio.Task[None]) -> None:
         del self._loading[where]
         if not task.cancelled():
             # Those who wait raise it; when all of them were cancelled, the next call finds out.

@@ -77,7 +77,7 @@ class ValkeyStreams:
             document=merge.document if merge is not None else None,
             fault=merge.fault if merge is not None else None,
             fault_message=merge.message if merge is not None else "",
-            frames=_written(frames, merge),
+            frames=_encode_frames(frames, merge),
         )
         last_ms, last_seq, last_sequence, frame_count, duplicates, version = found
         return FramesAppended(
@@ -89,7 +89,7 @@ class ValkeyStreams:
         )
 
 
-def _written(frames: Sequence[FrameInput], merge: Merge | None) -> list[bytes | str]:
+def _encode_frames(frames: Sequence[FrameInput], merge: Merge | None) -> list[bytes | str]:
     """Return mode, header and payload of each frame in turn. Versions count on from the stream that was merged upon."""
     written: list[bytes | str] = []
     for frame, summary_version in zip(frames, summary_versions(merge, frames), strict=True):

@@ -60,7 +60,7 @@ class ValkeyTimers:
         async with self._reading:
             self._wakeups.earliest_due_ms = None
             self._is_partial = False
-            await self._hints.settled()
+            await self._hints.wait_written()
             # The entries of the latest look may have been served: read their partitions again first.
             again = sorted(self._busy)
             self._busy.clear()

@@ -119,7 +119,7 @@ async def _name_clients(client: Client) -> list[str]:
     lines = [dict(_fields(line)) for line in reply.text(listed).splitlines()]
     return [
         each
-        for each in holders.named(line["addr"] for line in lines if line.get("name") == CLIENT_NAME)
+        for each in holders.describe_peers(line["addr"] for line in lines if line.get("name") == CLIENT_NAME)
         if f"process {os.getpid()} " not in each
     ]
 
