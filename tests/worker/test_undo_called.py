@@ -141,6 +141,24 @@ async def test_what_goes_on_by_itself(ff: Lab) -> None:
     assert undone() == ["release hotel", "release envelope", "release visa"]
 
 
+async def test_a_submit_that_was_not_stored_stops_the_handler(ff: Lab) -> None:
+    """The submitted task's result does not stand in for its id."""
+    store = ff.backend.step.store
+
+    async def cancel_first(command: Any) -> Any:
+        if any(step.name == "reserve" for step in command.steps):
+            await asyncio.sleep(1)  # sleeps: by virtual time, while the submitted task runs
+            await ff.client.run(command.execution_id).cancel()
+        return await store(command)
+
+    ff.backend.step.store = cancel_first
+    run = await ff.submit(travel, way="submit")
+    await ff.advance(hours=25)  # undoing waits until the lease has run out
+    assert undone() == ["release flight", "release visa"]
+    undoing = (await ff.client.run(run.id).describe()).undoing
+    assert (await ff.client.run(undoing.execution_id).state()) is PublicState.COMPLETED
+
+
 async def test_it_is_done_again_and_undone_again(ff: Lab) -> None:
     """All at one instant: a rerun does again what was undone, and only that is undone later."""
     run = await ff.submit(travel, way="deep")
