@@ -226,7 +226,7 @@ class Loop(VirtualLoop):
             if until > self._jumps_since + TIMERS_WITHIN_S:
                 self._jumps, self._jumps_since = 0, until
             elif self._jumps > TIMERS_MAX:
-                raise BusyLoop(f"timers keep firing at {until}: see the end of the history")
+                raise BusyLoop(f"timers keep firing at {until}: {_describe(self._timers[0][2])}")
 
     def _run_once(self) -> None:
         ready, timers = self._ready, self._timers
@@ -259,6 +259,18 @@ class Loop(VirtualLoop):
                 handle.context.run(handle.callback, *handle.args)
             except (Exception, asyncio.CancelledError) as error:
                 self.call_exception_handler({"message": "Exception in callback", "exception": error})
+
+
+def _describe(timer: Handle) -> str:
+    """Name a timer's process and callback, and the coroutines of a task that sleeps on it."""
+    names = [repr(timer.context.get(PROCESS)), repr(timer.callback)]
+    for task in asyncio.all_tasks():
+        if task._fut_waiter is not None and any(task._fut_waiter is each for each in timer.args):
+            work = task.get_coro()
+            while hasattr(work, "cr_code"):
+                names.append(f"{work.cr_code.co_qualname}:{work.cr_frame.f_lineno}")
+                work = work.cr_await
+    return " > ".join(names)
 
 
 class RealTimeLoop(Loop):
