@@ -152,3 +152,56 @@ async def test_changed_arguments_are_named(rig: Rig) -> None:
         await Client(rig.stores).run(run).replay()
         starts = ran["starts"]
         assert (await rig.result(run)).result.data == b'"until %d"' % (starts + 1)
+
+
+@app.task
+async def think(ctx: Context, model: str) -> str:
+    await ctx.step("count", ran.update, [model])
+    await ctx.sleep("thinking", {"small": 1}.get(model, 100))
+    return model
+
+
+@app.task
+async def fall_back(ctx: Context, way: str, cut: str, models: list[str]) -> list[str]:
+    """Call one model after the other; give each of them up after ten seconds, except the last."""
+
+    async def ask(model: str) -> str:
+        match way:
+            case "map":
+                return (await ctx.map(think, [model]))[0]
+            case "race":
+                return await ctx.race([think], model)
+            case "workflow":
+                return await ctx.call(app.workflow("asking").add(think, model))
+            case _:
+                return await ctx.call(think, model)
+
+    for number, model in enumerate(models[:-1]):
+        if cut == "first":
+            await ctx.first(f"in time {number}", answer=ask(model), late=10)
+        else:  # a step keeps the task from being suspended meanwhile
+            asking = asyncio.ensure_future(ask(model))
+            await ctx.step(f"pause {number}", asyncio.sleep, 10)
+            asking.cancel()
+            await asyncio.wait((asking,))
+    answers = [await ask(models[-1]), await ask("small")]
+    await ctx.sleep("once more from the top", 1_000)
+    return answers
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    return app
+
+
+@pytest.mark.parametrize("way", ["call", "map", "race", "workflow"])
+@pytest.mark.parametrize("cut", ["first", "cancel"])
+@pytest.mark.parametrize(
+    "models", ["big small", "big big", "big huge small", "big huge big", "big huge huge"]
+)
+async def test_a_call_after_one_that_was_cut_off(ff, way: str, cut: str, models: str) -> None:
+    """Other arguments get their own result, and the same ones wait for the same run."""
+    names = models.split()
+    run = await ff.submit(fall_back, way, cut, names)
+    assert await run.result() == [names[-1], "small"]
+    assert ran == Counter({*names}) + Counter(["small"])
