@@ -43,7 +43,12 @@ def check_max_running(outcome: Outcome, history: History) -> None:
     changes = defaultdict(list)
     for note in history.notes["start"]:
         name = "gate" if note.kind == "gated" else f"kind:{note.kind}"
-        if note.kind not in most or name in deleted or (span := _lease_span(outcome, note)) is None:
+        if (
+            note.kind not in most
+            or name in deleted
+            or note.is_past
+            or (span := _lease_span(outcome, note)) is None
+        ):
             continue
         end = min(ended_at.get((note.run, note.start), NEVER), note.by.died_at or NEVER, span[1])
         if end > note.t:
@@ -63,8 +68,12 @@ def check_rates(outcome: Outcome, history: History) -> None:
     starts = defaultdict(list)
     for note in history.notes["start"] if _is_exact(outcome) else ():
         counts = note.kind == "rated" or (note.kind == "run_rated" and note.start == note.epoch == 1)
-        # A task that is replayed to find its undo functions notes a start, too, after the end of its lease.
-        if counts and (span := _lease_span(outcome, note)) is not None and note.t <= span[1]:
+        if (
+            counts
+            and not note.is_past
+            and (span := _lease_span(outcome, note)) is not None
+            and note.t <= span[1]
+        ):
             starts[note.kind, note.namespace].append((span[0], note.t, note.run))
     for (kind, _), spans in starts.items():
         for began, _, _ in spans:

@@ -126,7 +126,7 @@ class Interpreter:
         History.current.note(event, self.ctx.execution_id, **self.about, **fields)
 
     async def run(self, plan: list[Item]) -> list[Any]:
-        self.note("start")
+        self.note("start", is_past=self.ctx._run.is_past)
         try:
             values = []
             for index, item in enumerate(plan):

@@ -143,10 +143,11 @@ async def test_what_goes_on_by_itself(ff: Lab) -> None:
 
 async def test_a_submit_that_was_not_stored_stops_the_handler(ff: Lab) -> None:
     """The submitted task's result does not stand in for its id."""
-    store = ff.backend.step.store
+    store, ended = ff.backend.step.store, []
 
     async def cancel_first(command: Any) -> Any:
-        if any(step.name == "reserve" for step in command.steps):
+        if not ended and any(step.name == "reserve" for step in command.steps):
+            ended.append(command.execution_id)
             await asyncio.sleep(1)  # sleeps: by virtual time, while the submitted task runs
             await ff.client.run(command.execution_id).cancel()
         return await store(command)
