@@ -1,7 +1,8 @@
 """Rules of schedules: setting, pausing and looking at them, and how a run of theirs begins.
 
 A run is created first, held, under an id that follows from the schedule and the instant. In one decision it then begins
-and the schedule moves on. So whoever dies in between, and however many are at it, each instant has one run.
+and the schedule moves on. So each instant has one run, however many processes are at it or die in between. A held run
+that nothing begins expires after an hour, and is revived if its instant or its trigger comes again.
 """
 
 from __future__ import annotations
@@ -53,6 +54,7 @@ from flowfabric.contract.states import ELIGIBLE, AttemptState, TerminalOutcome
 from flowfabric.contract.timetable import time_zone, timetable
 from flowfabric.rules import ordered_names, transitions
 from flowfabric.rules.carrying import PLAN_KEY, hide, keep, live_runs, plan_of, runs_of
+from flowfabric.rules.rerunning import rerun
 from flowfabric.rules.settling import cancel
 from flowfabric.rules.timing import LastRun, Pause, Plan, next_start, take_in
 from flowfabric.rules.view import Subject, View
@@ -231,6 +233,7 @@ def _prepare_run(
         fairness_key=says.fairness_key,
         weight=says.weight,
         delay_until_ms=limits.TIMESTAMP_MAX_MS,
+        deadline_at_ms=view.now_ms + limits.FLOW_WRITTEN_WITHIN_MS,
     )
     return PendingRun(at_ms, create)
 
@@ -280,6 +283,8 @@ def _begin(view: View, carrier: Subject, plan: Plan, run: Subject | None, at_ms:
     if run is not None:
         last = LastRun(uuid=pack_uuid(run.id), at_ms=at_ms)
         if _is_held(run):
+            if run.is_ended and (again := rerun(run.loaded, view.now_ms, "schedule", is_counted=False)):
+                run.take(again)
             run.set(
                 state=ELIGIBLE[AttemptState.PENDING_FIRST_ATTEMPT],
                 eligible_since_ms=view.now_ms,
@@ -294,13 +299,16 @@ def _begin(view: View, carrier: Subject, plan: Plan, run: Subject | None, at_ms:
 
 
 def _is_held(run: Subject) -> bool:
-    """Say whether it has been created, and neither begun nor ended."""
-    return not run.is_ended and run.relations.schedule is None
+    """Say whether it has been created, and not begun; it may have expired meanwhile, but has no other end."""
+    has_expired = run.record.state.terminal_outcome is TerminalOutcome.EXPIRED
+    return (has_expired or not run.is_ended) and run.relations.schedule is None
 
 
 def _drop(view: View, run: Subject | None) -> None:
     """Remove a run that was created and will not begin."""
-    if run is not None and _is_held(run) and run.record.not_before_ms == limits.TIMESTAMP_MAX_MS:
+    if run is None or run.is_ended:
+        return
+    if _is_held(run) and run.record.not_before_ms == limits.TIMESTAMP_MAX_MS:
         ended = transitions.end(run.loaded, TerminalOutcome.SKIPPED, view.now_ms)
         run.record = replace(ended, retention_due_at_ms=view.now_ms)
 
@@ -328,7 +336,7 @@ def plan_trigger(view: View, execution_id: ExecutionId, command: ScheduleTrigger
     carrier, plan = _the(view, execution_id)
     held = _prepare_run(view, carrier, plan, view.now_ms, f"trigger {key}", command.actor)
     known = _run_of(view, held)
-    if known is not None and known.is_ended and known.relations.schedule is None:
+    if known is not None and not _is_held(known) and known.relations.schedule is None:
         raise ScheduleBusy("another run was faster: try again")  # it is about to be removed
     if known is None or _is_held(known):
         _check_free(view, carrier, plan, command)

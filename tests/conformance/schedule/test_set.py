@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Any
 from zoneinfo import available_timezones
 
@@ -254,6 +255,40 @@ async def test_the_starting_process_dies(
     assert await runs(world) == ["09:00 waiting"]
     await finish(world, await take(world))
     assert not await world.claim()
+
+
+@pytest.mark.parametrize("by", ["trigger", "clock"])
+async def test_a_run_that_nothing_begins_expires(
+    world: World, monkeypatch: pytest.MonkeyPatch, by: str
+) -> None:
+    """It is revived when the trigger is repeated, or the schedule resumed."""
+    create = composed.create_held
+
+    async def dies(*arguments: Any) -> Any:
+        await create(*arguments)
+        raise Unavailable("it was killed")
+
+    await schedule(world, expression="0 9 * * *" if by == "clock" else "0 3 * * *")
+    with monkeypatch.context() as patched, suppress(Unavailable):
+        patched.setattr(composed, "create_held", dies)
+        await (
+            world.advance(HOUR_MS)
+            if by == "clock"
+            else world.schedule.trigger(name="nightly", idempotency_key="a")
+        )
+    await world.schedule.pause(name="nightly")
+    await world.advance(limits.FLOW_WRITTEN_WITHIN_MS)
+    assert [each[6:] for each in await runs(world)] == ["expired"]
+    await world.schedule.resume(name="nightly")
+    if by == "trigger":
+        await world.schedule.trigger(name="nightly", idempotency_key="a")
+    await world.advance(0)
+    lease = await take(world)
+    await finish(world, lease)
+    assert [each[6:] for each in await runs(world)] == ["completed"]
+    await world.execution.replay(lease.execution_id)
+    await world.advance(limits.FLOW_WRITTEN_WITHIN_MS)
+    assert [each[6:] for each in await runs(world)] == ["waiting"]
 
 
 @pytest.mark.parametrize(
