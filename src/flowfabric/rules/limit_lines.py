@@ -169,9 +169,9 @@ def _refusal(book: Book, key: str, waiter: Waiter) -> Held | None:
     """Say why there is no room for a run in line; None if there is."""
     limit, standing = book.limit_of(key), book.standing(key)
     if limit is None:
-        # One is enough to define a task's quota again. Budgets are created explicitly.
-        is_on_its_way = standing.called > 0 or key.startswith("b")
-        return rules.missing(key) if is_on_its_way else None
+        # One is enough to define a task's quota again. Other limits are created explicitly.
+        is_in_vain = standing.called > 0 or key.startswith("b") or waiter.misses_limit
+        return rules.missing(key) if is_in_vain else None
     return rules.refusal(limit, standing, waiter.estimate, book.now_ms, is_new=waiter.is_new)
 
 

@@ -28,6 +28,21 @@ async def test_work_that_names_it_waits(world: World) -> None:
     assert [each.running for each in (await world.quota.list()).quotas] == [1, 1]
 
 
+async def test_a_line_rests_while_its_quota_is_gone(world: World) -> None:
+    """Runs that are called in vain are not called again, until the quota is back."""
+    await world.quota.create(quota_id="q", max_running=1)
+    waiting = [await world.create() for _ in range(3)]
+    await world.publish(policy(quota_ids=("q",)))  # they have no gate for it
+    await world.quota.delete(quota_id="q")
+    await world.advance(2_000)
+    for _ in range(5):
+        assert await world.claim() == ()
+    await world.quota.create(quota_id="q", max_running=9)
+    leases = await world.claim(max_tasks=9)
+    assert {lease.execution_id for lease in leases} == set(waiting)
+    assert max(lease.lease_epoch for lease in leases) <= 3
+
+
 async def test_that_of_a_task_comes_back(world: World) -> None:
     """The next run of a task makes its quota again, as the task has it."""
     per_tenant = policy(quota=KindQuota(max_running=1, per="tenant"))

@@ -15,7 +15,7 @@ from typing import Final
 from flowfabric.backends.composed.limits.book import SharedBook
 from flowfabric.backends.deciding import Decider
 from flowfabric.contract.errors import ExecutionNotFound, FlowFabricError
-from flowfabric.contract.limit import Waiter
+from flowfabric.contract.limit import HeldBy, Waiter
 from flowfabric.rules import limit_lines
 from flowfabric.rules.admission import Admit, Denial, release_called
 from flowfabric.rules.limit_book import Book, wants_of_standings
@@ -61,7 +61,8 @@ class Lines:
             limit_lines.load_ends(book, keys)
             for run, denial in denied:
                 assert denial.again_at_ms is not None, "a run in line is delayed"
-                waiter = Waiter(run.execution_id, denial.again_at_ms, run.estimate, run.is_new)
+                misses_limit = any(each.reason is HeldBy.MISSING for each in denial.held)
+                waiter = Waiter(run.execution_id, denial.again_at_ms, run.estimate, run.is_new, misses_limit)
                 limit_lines.join(book, denial.line, run.line, waiter)
 
         try:
