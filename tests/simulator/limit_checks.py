@@ -10,6 +10,7 @@ from tests.simulator.history import History
 from tests.simulator.outcome import Outcome
 
 NEVER = float("inf")
+LEASES_IN_VAIN_MAX = 100
 
 
 def _lease_span(outcome: Outcome, note: Any) -> tuple[float, float] | None:
@@ -83,6 +84,14 @@ def check_rates(outcome: Outcome, history: History) -> None:
             if len(inside) > tasks.RATE:
                 history.violate(f"more start than a rate allows: {kind}", inside)
                 break
+
+
+def check_churn(outcome: Outcome, history: History) -> None:
+    """A run that waits for a limit is not leased again and again."""
+    for run_id, run in outcome.runs.items():
+        leases = max((event.lease_epoch for event in run.lease_events), default=0)
+        if leases > len(outcome.leased_at[run_id]) + LEASES_IN_VAIN_MAX:
+            history.violate("a run is leased again and again", leases, run_id)
 
 
 def check_budgets(outcome: Outcome, history: History) -> None:

@@ -149,7 +149,7 @@ def check_retries(outcome: Outcome, history: History) -> None:
         run = outcome.runs.get(run_id)
         began_anew = any(note.run == run_id and note.life for note in history.notes["start"])
         if run and run.is_of_task and outcome.is_one_story(run_id) and not began_anew:
-            retries = OPTIONS[run.info.kind].get("retries", 0)
+            retries = OPTIONS[run.info.kind.removesuffix("-renamed")].get("retries", 0)
             if len(attempts) > retries + 1:
                 history.violate("a task is tried too often", len(attempts), run_id)
 

@@ -173,8 +173,9 @@ class _Drawer:
                 item |= maybe(0.4, undo=["before", "after"], local=[0, 1])
                 item |= maybe(0.15, failures=[1, 2], catch=[0, 1])
                 item |= maybe(0.2, retries=[3], backoff=[1, 3], timeout=[None, 2])
-            case "gather" | "first" | "within" | "group":
+            case "gather" | "first" | "within" | "group" | "series":
                 inner = ["step"] * 4 + ["wait", "call", "sleep"] * (depth < 2 and do != "within")
+                inner += ["series", "gather"] * (depth == 0 and "." not in place and do != "within")
                 item["items"] = [self.item(chance.choice(inner), f"{place}.{n}", depth) for n in range(2)]
                 item |= maybe(do in ("first", "within"), timeout=[1, 2, 3])
             case "race":
@@ -183,6 +184,8 @@ class _Drawer:
                     | maybe(1, seconds=[0, 0, 1, 1, 2, 3, 5])
                     for n in range(3)
                 ]
+                if depth < 2 and chance.random() < 0.3:
+                    item["items"][0] = self.item("call", f"{place}.0", depth) | {"catch": 1}
                 item |= maybe(1, first=[0, 1]) | maybe(0.6, timeout=[1, 2, 3])
             case "callback":
                 item |= maybe(1, seconds=[0, 0, 1, 3], timeout=[2, 10])
@@ -203,4 +206,5 @@ class _Drawer:
                 count = chance.randint(1, 3) if item["how"] in ("map", "workflow") else 1
                 item["kinds"] = chance.choices(self.kinds, k=2 if item["how"] == "race" else 1)
                 item["plans"] = [self.plan(depth + 1, f"{place}.{n}.") for n in range(count)]
+                item |= maybe(0.5 * (item["how"] != "submit"), unnamed=[1])
         return item

@@ -8,8 +8,9 @@ from itertools import pairwise
 from typing import Any
 
 from flowfabric import PermanentError, StepFailed
-from flowfabric.contract.errors import Refused
+from flowfabric.contract.errors import Refused, Unavailable
 from flowfabric.contract.relations import UNDOES_TAG
+from tests.simulator.clients import BY_OPERATOR
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS
 from tests.simulator.outcome import Outcome
@@ -69,7 +70,11 @@ def check_once(outcome: Outcome, history: History) -> None:
     children = defaultdict(set)
     for call in history.called("flow.call"):
         if call.is_ok and call.command.name != "undo":
-            children[call.command.execution_id, call.command.name].add(call.reply.child_id)
+            inputs = b" ".join(
+                member.input.data for member in call.command.members
+            )  # no two calls have the same
+            name = inputs if b'"plan"' in inputs else call.command.name
+            children[call.command.execution_id, name].add(call.reply.child_id)
     began_anew = {note.run for note in history.notes["start"] if note.life}
     for (run, name), ids in children.items():
         if len(ids) > 1 and outcome.is_one_story(run) and run not in began_anew:
@@ -79,6 +84,14 @@ def check_once(outcome: Outcome, history: History) -> None:
         above = (each.info.execution_id for each in outcome.lineage(run))
         if count > 1 and all(map(outcome.is_one_story, (run, *above))):
             history.violate("a step is undone twice", name, run)
+
+
+def check_answers(outcome: Outcome, history: History) -> None:
+    """A call returns the result of its own arguments."""
+    for note in history.notes["answered"]:
+        marks = {value[-1] for value in note.values if isinstance(value, list)} - {note.name, BY_OPERATOR}
+        if marks and outcome.is_one_story(note.run):
+            history.violate("a call gets the result of another", note, note.run)
 
 
 def check_timeouts(outcome: Outcome, history: History) -> None:
@@ -128,6 +141,7 @@ def check_errors(outcome: Outcome, history: History) -> None:
             is_own = isinstance(error, ConnectionError | PermanentError)
             is_of_step = isinstance(error, StepFailed) and error.kind in STEP_ERRORS
             is_over = isinstance(error, Refused) or "this attempt has ended" in str(error)
+            is_over = is_over or (isinstance(error, Unavailable) and _is_dropped(history, note))
             if not (is_own or is_of_step or is_over):
                 history.violate(f"a task gets {type(error).__name__}", (error, note), note.run)
     for run_id, run in outcome.runs.items():
@@ -135,6 +149,14 @@ def check_errors(outcome: Outcome, history: History) -> None:
             is_excused = run.result.category == "not_undone" and _may_not_undo(run.result, outcome, history)
             if not is_excused and not outcome.may_be_forgotten(run_id):
                 history.violate(f"a run fails as {run.result.category}", run.result, run_id)
+
+
+def _is_dropped(history: History, note: Any) -> bool:
+    """Whether a worker knew by then that the lease was lost. It gives up repeating a call at that point."""
+    return any(
+        abs(at - note.t) < 0.01 and "attempt_dropped" in line and note.run in line
+        for at, line in history.lines
+    )
 
 
 def _leaves(error: BaseException) -> list[BaseException]:

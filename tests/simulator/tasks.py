@@ -40,12 +40,14 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "threaded": {**_RETRIES, "max_running": MAX_RUNNING["threaded"], "timeout": "8s"},
     "aside": {**_RETRIES, "queue": "side"},
     "isolated": {**_RETRIES, "process": True},
+    "moved": _RETRIES,
 }
+RENAMED = {"moved": "moved-renamed"}
 
 
 @functools.cache
 def app(version: int) -> App:
-    """Return the app. Version 2 has renamed all steps, and lowered a limit."""
+    """Return the app. Version 2 has renamed all steps and a task, and lowered a limit."""
     made = App("simulated")
 
     async def on_loop(ctx: Context, plan: list[Any], tenant: str = "a", life: int = 0) -> list[Any]:
@@ -56,13 +58,22 @@ def app(version: int) -> App:
 
     for kind, options in OPTIONS.items():
         changed = {"max_running": 1} if (kind, version) == ("capped", 2) else {}
-        made.task(in_thread if kind == "threaded" else on_loop, name=kind, **options | changed)
+        if version == 2 and kind in RENAMED:
+            changed = {"name": RENAMED[kind], "formerly": kind}
+        made.task(in_thread if kind == "threaded" else on_loop, **{"name": kind} | options | changed)
     return made
 
 
 def _cut(item: Item) -> list[Item]:
     """Return the branches of an item that may cancel them."""
-    return [each | {"may_be_cut": 1} for each in item["items"]]
+    return [
+        each | {"may_be_cut": 1} | ({"items": _cut(each)} if "items" in each else {})
+        for each in item["items"]
+    ]
+
+
+def _give(name: str, value: Any) -> Item:
+    return {"do": "give", "name": name, "value": value}
 
 
 def _blocking(work: Coroutine[Any, Any, Any]) -> Any:
@@ -194,6 +205,9 @@ class Interpreter:
 
         return [*await asyncio.gather(*map(branch, item["items"])), ended]
 
+    async def do_series(self, item: Item) -> Any:
+        return [await self.do(each) for each in item["items"]]
+
     async def do_race(self, item: Item) -> Any:
         """Return the result of the first of several steps, or of all that came in time."""
         if self.is_plain:
@@ -286,9 +300,16 @@ class Interpreter:
         return messages
 
     async def do_call(self, item: Item) -> Any:
-        ctx, plans = self.ctx, item["plans"]
-        tasks = [app(self.version).tasks[kind] for kind in item["kinds"]]
-        task = tasks[0].using(name=item["name"])
+        """Each called task ends its result with the name of the call, by which results are told apart."""
+        value = await self._call(item, [[*plan, _give("mark", item["name"])] for plan in item["plans"]])
+        if item["how"] in ("call", "race", "map"):
+            self.note("answered", name=item["name"], values=value if item["how"] == "map" else [value])
+        return value
+
+    async def _call(self, item: Item, plans: list[list[Item]]) -> Any:
+        ctx = self.ctx
+        tasks = [app(self.version).find(kind) for kind in item["kinds"]]
+        task = tasks[0] if item.get("unnamed") else tasks[0].using(name=item["name"])
         try:
             match item["how"]:
                 case "map":
@@ -299,7 +320,7 @@ class Interpreter:
                 case "workflow":
                     flow = app(self.version).workflow("workflow")
                     parts = [flow.add(task.using(name=f"part{n}"), plan=each) for n, each in enumerate(plans)]
-                    plan = [{"do": "give", "name": "input", "value": [part.result for part in parts]}]
+                    plan = [_give("input", [part.result for part in parts])]
                     last = flow.add(app(self.version).tasks["simple"].using(name="last"), plan=plan)
                     return await _result(ctx.call(last))
                 case "submit":
