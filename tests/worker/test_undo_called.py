@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Any
 
 import pytest
 
-from flowfabric import App, Context, PermanentError
+from flowfabric import App, Context, PermanentError, StepFailed
 from flowfabric.contract.execution import ExecutionReadInfo
 from flowfabric.contract.flow import FlowCancel
 from flowfabric.contract.relations import CancellationPolicy
@@ -231,3 +232,34 @@ async def test_a_task_that_may_finish_after_its_caller_is_undone(ff: Lab, policy
     await ff.submit(flow)
     await ff.advance(minutes=2)
     assert happened == ["book ferry", "release ferry"]
+
+
+@app.task
+async def second_choice(ctx: Context, first: str) -> None:
+    """Go on after a step that fails or is cut off, and stop right after a local function is registered."""
+
+    async def try_first() -> None:
+        if first == "fails":
+            raise ConnectionError
+        await asyncio.Event().wait()
+
+    async def give_back() -> None:
+        happened.append("give back")
+
+    with suppress(StepFailed, TimeoutError):
+        async with asyncio.timeout(None if first == "fails" else 0.5):
+            await ctx.step("first", try_first)
+    await ctx.undo("second", give_back)
+    await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize("first", ["fails", "is late"])
+async def test_the_way_to_a_registration_is_stored_with_it(ff: Lab, first: str) -> None:
+    """The undoing replays the task to find a local function, so it needs each decision before that.
+
+    The task never ends by itself, and neither would its replay.
+    """
+    run = await ff.submit(second_choice, first)
+    await run.cancel()
+    await ff.advance(hours=25)
+    assert undone() == ["give back"]

@@ -10,10 +10,11 @@ from typing import Any, Final
 import msgspec
 
 from flowfabric.contract.step import StepDone
+from flowfabric.deadlines import drop_error
 from flowfabric.worker.answers import SignalTimeout
 from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.errors import parts_of
-from flowfabric.worker.journal import Journal
+from flowfabric.worker.journal import Journal, StoredJournal
 from flowfabric.worker.raised import failure_behind
 from flowfabric.worker.replay.sequencer import Sequencer
 from flowfabric.worker.replay.timers import Timer, timer_behind
@@ -99,16 +100,19 @@ class Failures:
         """Store the failures, cancels and expired timers that the handler has survived."""
         sequencer = self._sequencer
         if self._unsaved:
-            stored = (await self._journal.read()).steps
-            unsaved, self._unsaved = self._unsaved, []
-            for each in unsaved:
-                sequencer.causes.append((each.error, each.name))
-                if each.name not in stored:
-                    self._saving = sequencer.store(each.describe())
-                    self._saving.add_done_callback(lambda saved: saved.exception())  # raised below
+            self.save(await self._journal.read())
         if sequencer.expired or (self._saving is not None and not self._saving.done()):
             await sequencer.store(None)
         sequencer.open_entries.clear()
+
+    def save(self, kept: StoredJournal, *, is_event: bool = True) -> None:
+        """Queue the unsaved failures and cancels for storing. An error reaches the entry that is queued next."""
+        unsaved, self._unsaved = self._unsaved, []
+        for each in unsaved:
+            self._sequencer.causes.append((each.error, each.name))
+            if each.name not in kept.steps:
+                self._saving = self._sequencer.store(each.describe(), is_event=is_event)
+                self._saving.add_done_callback(drop_error)
 
     async def forget(self, error: BaseException) -> None:
         """Forget the steps and waits whose failure ends the attempt, and the timers and cancels that followed.
