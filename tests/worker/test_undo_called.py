@@ -263,3 +263,34 @@ async def test_the_way_to_a_registration_is_stored_with_it(ff: Lab, first: str) 
     await run.cancel()
     await ff.advance(hours=25)
     assert undone() == ["give back"]
+
+
+@app.task
+async def side_by_side(ctx: Context, way: str) -> None:
+    """Register local functions in branches, beside a step that never ends."""
+
+    async def branch(what: str, depth: int) -> None:
+        if depth:
+            await asyncio.gather(branch(what, depth - 1))
+            return
+        await ctx.progress(None, what)
+        await ctx.undo(what, lambda: happened.append(f"release {what}"))
+        await ctx.step(what, asyncio.Event().wait)
+
+    branches = branch("car", 0), branch("boat", 3)
+    if way == "gather":
+        await asyncio.gather(ctx.step("first", asyncio.Event().wait), *branches)
+    else:
+        async with asyncio.TaskGroup() as group:
+            for each in branches:
+                group.create_task(each)
+            await ctx.step("first", asyncio.Event().wait)
+
+
+@pytest.mark.parametrize("way", ["gather", "group"])
+async def test_each_branch_gets_as_far_as_before(ff: Lab, way: str) -> None:
+    """The first step without a result does not stop the others."""
+    run = await ff.submit(side_by_side, way)
+    await run.cancel()
+    await ff.advance(hours=25)
+    assert sorted(undone()) == ["release boat", "release car"]

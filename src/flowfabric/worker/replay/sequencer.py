@@ -39,6 +39,8 @@ BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
 Turn = tuple[int, ...]
 """Lower turns come first: stored events begin with 0, arrivals with 1."""
 NEW: Final[Turn] = (2,)
+LAST: Final[Turn] = (3,)
+"""Comes when every branch of the handler blocks."""
 Value = TypeVar("Value")
 _Write = tuple[StepDone | None, "asyncio.Future[None]"]
 
