@@ -157,6 +157,7 @@ async def test_steps_that_are_moved_or_added_bother_nobody(rig: Rig, options: di
 CALLS: dict[str, Callable[[Context, Any], Any]] = {
     "twice": lambda ctx, part: in_turn(ctx.call(part, 1), ctx.call(part, 2)),
     "together": lambda ctx, part: asyncio.gather(ctx.call(part, 1), ctx.call(part, 2)),
+    "named": lambda ctx, part: ctx.call(part.using(name="mine"), 1),
     "map": lambda ctx, part: ctx.map(part, [1, 2]),
     "race": lambda ctx, part: ctx.race([part], 1),
     "submit": lambda ctx, part: ctx.submit(part, 1),

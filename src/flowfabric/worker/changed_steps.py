@@ -216,9 +216,9 @@ def warn(run: Attempt) -> None:
 async def describe_change(
     stores: Stores, name: str, members: Sequence[FlowMember], child_id: ExecutionId
 ) -> str:
-    """Name the arguments that have changed, and say how they stay the same."""
-    what = await _find_change(stores, members, child_id) or "other arguments"
-    return (
+    """Name the arguments that have changed, and say how they stay the same; empty if only a task has a new name."""
+    what = await _find_change(stores, members, child_id)
+    return what and (
         f"{name!r} was called before the task started again, and now gets {what}: what is not the same at each "
         'start, as the time, has to come from a step, as in `until=await ctx.step("until", time.time)`'
     )
@@ -227,6 +227,7 @@ async def describe_change(
 async def _find_change(stores: Stores, members: Sequence[FlowMember], child_id: ExecutionId) -> str:
     is_alone = len(members) == 1 and not members[0].is_flow
     tasks = [member for member in members if not member.is_flow]
+    is_renamed = False
     for start in range(0, len(tasks), AT_ONCE):
         some = tasks[start : start + AT_ONCE]
         ids = [child_id if is_alone else member_id(child_id, member.name) for member in some]
@@ -240,7 +241,8 @@ async def _find_change(stores: Stores, members: Sequence[FlowMember], child_id: 
             if names:
                 item = "" if is_alone else f" in {member.kind}[{member.name}]"
                 return f"another `{'`, `'.join(names)}`{item}"
-    return ""
+            is_renamed |= before.kind != member.kind
+    return "" if is_renamed else "other arguments"
 
 
 def _changed_arguments(before: Payload, member: FlowMember) -> list[str]:
