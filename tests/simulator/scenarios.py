@@ -22,6 +22,7 @@ ITEMS = {
     **{"step": 6, "gather": 1, "race": 2, "first": 1, "sleep": 2, "wait": 2, "inbox": 1},
     **{"stream": 1, "spend": 1, "fail": 2, "anew": 1, "call": 5},
     **{"within": 1, "group": 1, "callback": 1, "delay": 1, "progress": 1, "back_off": 1},
+    **{"as_completed": 1, "idle": 1},
 }
 FREQUENT = {"cancel": 5, "rerun": 5, "signal": 6, "deadline": 3, "unblock": 2, "revoke": 2, "resume_queue": 2}
 MOMENTS = ("start", "start", "end", "end", "end", "did", "begin", "returns", "got", "undoing")
@@ -173,9 +174,9 @@ class _Drawer:
                 item |= maybe(0.4, undo=["before", "after"], local=[0, 1])
                 item |= maybe(0.15, failures=[1, 2], catch=[0, 1])
                 item |= maybe(0.2, retries=[3], backoff=[1, 3], timeout=[None, 2])
-            case "gather" | "first" | "within" | "group" | "series":
-                inner = ["step"] * 4 + ["wait", "call", "sleep"] * (depth < 2 and do != "within")
-                inner += ["series", "gather"] * (depth == 0 and "." not in place and do != "within")
+            case "gather" | "first" | "within" | "group" | "series" | "as_completed":
+                inner = ["step"] * 5 + ["idle"] + ["wait", "call", "sleep", "callback", "spend"] * (depth < 2)
+                inner += ["series", "series", "gather", "first", "within"] * (depth == 0 and "." not in place)
                 item["items"] = [self.item(chance.choice(inner), f"{place}.{n}", depth) for n in range(2)]
                 item |= maybe(do in ("first", "within"), timeout=[1, 2, 3])
             case "race":
@@ -189,7 +190,7 @@ class _Drawer:
                 item |= maybe(1, first=[0, 1]) | maybe(0.6, timeout=[1, 2, 3])
             case "callback":
                 item |= maybe(1, seconds=[0, 0, 1, 3], timeout=[2, 10])
-            case "sleep" | "delay" | "back_off":
+            case "sleep" | "delay" | "back_off" | "idle":
                 item |= maybe(1, seconds=[1, 2, 3, 5])
             case "wait":
                 item |= maybe(0.3, signers=[2]) | maybe(0.6, timeout=[1, 2, 5, 10])

@@ -205,6 +205,16 @@ class Interpreter:
 
         return [*await asyncio.gather(*map(branch, item["items"])), ended]
 
+    async def do_as_completed(self, item: Item) -> Any:
+        """Return the results in the order of their coming."""
+        if self.is_plain:
+            return await self.do_gather(item)
+        branches = [asyncio.create_task(self.do(each)) for each in item["items"]]
+        return [await each for each in asyncio.as_completed(branches)]
+
+    async def do_idle(self, item: Item) -> None:
+        await pause(item["seconds"])
+
     async def do_series(self, item: Item) -> Any:
         return [await self.do(each) for each in item["items"]]
 
