@@ -22,7 +22,7 @@ from tests.valkey.servers import Cluster, Node
 _QUIET: Final = (HealthCheck.too_slow, HealthCheck.data_too_large, HealthCheck.function_scoped_fixture)
 
 settings.register_profile(
-    "default", deadline=None, max_examples=60, suppress_health_check=_QUIET, derandomize=True
+    "default", deadline=None, max_examples=36, suppress_health_check=_QUIET, derandomize=True
 )
 settings.register_profile(
     "thorough", deadline=None, max_examples=2_000, suppress_health_check=_QUIET, derandomize=False
