@@ -294,3 +294,17 @@ async def test_each_branch_gets_as_far_as_before(ff: Lab, way: str) -> None:
     await run.cancel()
     await ff.advance(hours=25)
     assert sorted(undone()) == ["release boat", "release car"]
+
+
+@app.task
+async def meanwhile(ctx: Context) -> None:
+    await asyncio.gather(ctx.call(reserve, "flight"), ctx.step("pack", asyncio.sleep, 10))
+    raise PermanentError("no money")
+
+
+async def test_a_call_that_ended_beside_a_step(ff: Lab) -> None:
+    """The stored wait for it is no step that the task has dropped."""
+    run = await ff.submit(meanwhile)
+    await ff.advance(minutes=1)
+    assert undone() == ["release flight"]
+    assert (await ff.client.run(run.id).describe()).undoing.public_state is PublicState.COMPLETED

@@ -15,6 +15,7 @@ from itertools import count, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from weakref import WeakSet
 
+from flowfabric.contract.relations import called_by
 from flowfabric.contract.step import StepDone, StepInfo
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.replay.timers import Site, Timer, TimerId, entry_of, timers_in
@@ -126,6 +127,8 @@ class Sequencer:
         ends = sorted(step.finished_at_ms for step in kept.steps.values())
         expected: dict[str | TimerId, _Expectation] = {}
         for name, step in kept.steps.items():
+            if called_by(name) in kept.steps:  # the wait for a call, whose result is requested instead
+                continue
             waitpoint = kept.waitpoints.get(name)
             began_ms = step.started_at_ms or (waitpoint.created_at_ms if waitpoint is not None else 0)
             before = bisect_right(ends, began_ms)
