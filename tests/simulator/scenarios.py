@@ -22,7 +22,7 @@ ITEMS = {
     **{"step": 6, "gather": 1, "race": 2, "first": 1, "sleep": 2, "wait": 2, "inbox": 1},
     **{"stream": 1, "spend": 1, "fail": 2, "anew": 1, "call": 5},
     **{"within": 1, "group": 1, "callback": 1, "delay": 1, "progress": 1, "back_off": 1},
-    **{"as_completed": 1, "idle": 1},
+    **{"as_completed": 1, "idle": 1, "again": 2},
 }
 FREQUENT = {"cancel": 5, "rerun": 5, "signal": 6, "deadline": 3, "unblock": 2, "revoke": 2, "resume_queue": 2}
 MOMENTS = ("start", "start", "end", "end", "end", "did", "begin", "returns", "got", "undoing")
@@ -179,6 +179,10 @@ class _Drawer:
                 inner += ["series", "series", "gather", "first", "within"] * (depth == 0 and "." not in place)
                 item["items"] = [self.item(chance.choice(inner), f"{place}.{n}", depth) for n in range(2)]
                 item |= maybe(do in ("first", "within"), timeout=[1, 2, 3])
+            case "again":
+                inner = ["step", *["call", "wait", "sleep"] * (depth < 2)]
+                item |= {"items": [self.item(chance.choice(inner), f"{place}.0", depth)]}
+                item |= maybe(1, timeout=[1, 2])
             case "race":
                 item["items"] = [
                     {"do": "step", "name": f"race{place}.{n}", "catch": 1}

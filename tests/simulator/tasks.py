@@ -212,6 +212,20 @@ class Interpreter:
         branches = [asyncio.create_task(self.do(each)) for each in item["items"]]
         return [await each for each in asyncio.as_completed(branches)]
 
+    async def do_again(self, item: Item) -> Any:
+        """Give a step, wait or call a time limit, beside a step that outlasts it. If it is late, begin it again."""
+        inner = {name: value for name, value in _cut(item)[0].items() if name not in ("undo", "retries")}
+        if self.is_plain:
+            return await self.do(inner)
+        beside = {"do": "step", "name": f"{item['name']}.beside", "seconds": item["timeout"] + 1}
+        busy = asyncio.create_task(self.do(beside))
+        try:
+            async with asyncio.timeout(item["timeout"]):
+                value = ["in time", await self.do(inner)]
+        except TimeoutError:
+            value = ["again", await self.do(inner)]
+        return [value, await busy]
+
     async def do_idle(self, item: Item) -> None:
         await pause(item["seconds"])
 
