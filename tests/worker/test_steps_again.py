@@ -1,0 +1,69 @@
+"""A step or call that a time limit has cut off, and that the task begins again under the same name."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import Counter
+from typing import Any
+
+import pytest
+
+from flowfabric import App, Context, StepFailed
+
+LIMIT_S = 0.0625
+app = App("again")
+ran: Counter[str] = Counter()
+may_end = threading.Event()
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    ran.clear()
+    may_end.clear()
+    return app
+
+
+async def succeeds() -> int:
+    await asyncio.sleep(LIMIT_S)  # sleeps: by virtual time
+    ran["pay"] += 1
+    return ran["pay"]
+
+
+async def fails() -> int:
+    await succeeds()
+    raise ConnectionError
+
+
+def blocks() -> int:
+    ran["pay"] += 1
+    may_end.wait()
+    return ran["pay"]
+
+
+@app.task
+async def pay(ctx: Context, how: str) -> list[Any]:
+    function = {"succeeds": succeeds, "fails": fails, "blocks": blocks}[how]
+    seen: list[Any] = []
+    try:
+        async with asyncio.timeout(LIMIT_S):
+            await ctx.step("pay", function)
+    except TimeoutError:
+        seen.append("late")
+    may_end.set()
+    try:
+        seen.append(await ctx.step("pay", function))
+    except StepFailed:
+        seen.append("failed")
+    ran[str(seen)] += 1
+    await ctx.sleep("once more from the top", 100)
+    return seen
+
+
+@pytest.mark.parametrize(("how", "end"), [("succeeds", 1), ("fails", "failed"), ("blocks", 1)])
+async def test_the_second_try_gets_the_stored_end_of_the_first(ff, caplog, how: str, end: object) -> None:
+    """The limit expires just as the step ends, or while a thread works on. Each start sees the same."""
+    run = await ff.submit(pay, how)
+    assert await run.result() == ["late", end]
+    assert ran == {"pay": 1, str(["late", end]): 2}
+    assert not caplog.records
