@@ -22,7 +22,7 @@ ITEMS = {
     **{"step": 6, "gather": 1, "race": 2, "first": 1, "sleep": 2, "wait": 2, "inbox": 1},
     **{"stream": 1, "spend": 1, "fail": 2, "anew": 1, "call": 5},
     **{"within": 1, "group": 1, "callback": 1, "delay": 1, "progress": 1, "back_off": 1},
-    **{"as_completed": 1, "idle": 1, "again": 2},
+    **{"as_completed": 1, "idle": 1, "again": 2, "collect": 1, "finally": 1},
 }
 FREQUENT = {"cancel": 5, "rerun": 5, "signal": 6, "deadline": 3, "unblock": 2, "revoke": 2, "resume_queue": 2}
 MOMENTS = ("start", "start", "end", "end", "end", "did", "begin", "returns", "got", "undoing")
@@ -52,6 +52,10 @@ def draw(seed: str) -> list[Event]:
         (0.25, {"servers": 1}),  # no other server's writes cover up a lost wake-up
         (0.3, {"versions": True}),
         (0.3, {"embedded": chance.choice([1, 2, 4])}),
+        (
+            0.2,
+            {"result_bytes": chance.choice([0, 100])},
+        ),  # larger results of calls are not kept with the steps
         (0.3, {"on_hard_limit": chance.choice(["fail", "ask"])}),
     ]
     events += [{"act": "set_up", **setup} for share, setup in setups if chance.random() < share]
@@ -174,11 +178,12 @@ class _Drawer:
                 item |= maybe(0.4, undo=["before", "after"], local=[0, 1])
                 item |= maybe(0.15, failures=[1, 2], catch=[0, 1])
                 item |= maybe(0.2, retries=[3], backoff=[1, 3], timeout=[None, 2])
-            case "gather" | "first" | "within" | "group" | "series" | "as_completed":
+            case "gather" | "first" | "within" | "group" | "series" | "as_completed" | "collect" | "finally":
                 inner = ["step"] * 5 + ["idle"] + ["wait", "call", "sleep", "callback", "spend"] * (depth < 2)
                 inner += ["series", "series", "gather", "first", "within"] * (depth == 0 and "." not in place)
                 item["items"] = [self.item(chance.choice(inner), f"{place}.{n}", depth) for n in range(2)]
                 item |= maybe(do in ("first", "within"), timeout=[1, 2, 3])
+                item |= maybe(0.5 * (do == "collect"), in_turn=[1])
             case "again":
                 inner = ["step", *["call", "wait", "sleep"] * (depth < 2)]
                 item |= {"items": [self.item(chance.choice(inner), f"{place}.0", depth)]}

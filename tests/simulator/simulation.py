@@ -25,6 +25,7 @@ from flowfabric.contract.execution_changes import ExecutionUnblock
 from flowfabric.contract.lane import LaneSetState
 from flowfabric.contract.states import TERMINAL_STATES, LaneState
 from flowfabric.contract.suspension import SuspensionList
+from flowfabric.worker import calls
 from tests.simulator import faults, lateness, limit_checks, planting, run_checks, store_checks, task_checks
 from tests.simulator.clients import Clients, try_once
 from tests.simulator.cluster import Cluster
@@ -105,6 +106,7 @@ class Simulation:
         self.history = History()
         self.events = [event for event in case.events if event["act"] != "set_up"]
         setup = {name: event[name] for event in case.events if event["act"] == "set_up" for name in event}
+        calls.KEPT_BYTES_MAX = setup.get("result_bytes", calls.KEPT_BYTES_MAX)
         namespaces = sorted({"default", *(event.get("namespace", "default") for event in case.events)})
         self.cluster = Cluster(case.seed, case.url, namespaces, setup)
         self.clients = Clients(self.cluster)

@@ -94,6 +94,14 @@ def check_answers(outcome: Outcome, history: History) -> None:
             history.violate("a call gets the result of another", note, note.run)
 
 
+def check_cleanups(outcome: Outcome, history: History) -> None:
+    """A step in a `finally` block does not run when its task is suspended, or stopped by its worker."""
+    allowed = {(note.run, note.name, note.epoch) for note in history.notes["may_clean"]}
+    for note in history.notes["begin"]:
+        if note.name.endswith(".cleanup") and (note.run, note.name, note.epoch) not in allowed:
+            history.violate("a task cleans up too early", note, note.run)
+
+
 def check_timeouts(outcome: Outcome, history: History) -> None:
     """A wait does not time out early, nor if its answer was acknowledged in time."""
     began: dict[tuple[str, str], Any] = {}

@@ -226,6 +226,36 @@ class Interpreter:
             value = ["again", await self.do(inner)]
         return [value, await busy]
 
+    async def do_collect(self, item: Item) -> Any:
+        """Let all branches end, one at a time if `in_turn`, and go on whatever has failed."""
+        if self.is_plain:
+            return await self.do_gather(item)
+        turn = asyncio.Semaphore(1 if item.get("in_turn") else 9)
+
+        async def branch(each: Item) -> Any:
+            async with turn:
+                return await self.do(each)
+
+        found = await asyncio.gather(*map(branch, item["items"]), return_exceptions=True)
+        for each in found:
+            if isinstance(each, BaseException) and not isinstance(each, StepFailed):
+                raise each
+        return ["failed" if isinstance(each, StepFailed) else each for each in found]
+
+    async def do_finally(self, item: Item) -> Any:
+        """Clean up with a step. It must not run because the task is suspended or stopped by its worker."""
+        first, cleanup = item["items"][0], {"do": "step", "name": f"{item['name']}.cleanup", "seconds": 0}
+        try:
+            value = await self.do(first)
+        except Exception:
+            self.note("may_clean", name=cleanup["name"])
+            raise
+        else:
+            self.note("may_clean", name=cleanup["name"])
+            return value
+        finally:
+            await self.do(cleanup)
+
     async def do_idle(self, item: Item) -> None:
         await pause(item["seconds"])
 
