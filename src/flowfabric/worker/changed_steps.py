@@ -139,7 +139,7 @@ def left_of(steps: Steps, *, are_waits: bool = False) -> list[str]:
         step, base = kept.steps.get(name), tried_name(name)
         if step is None or not _is_handlers(step) or steps.was_requested(base) or name in steps.decided:
             continue
-        if (name in kept.waitpoints) is are_waits:
+        if (name in kept.waitpoints) is are_waits and name not in kept.after_failures:
             found[base] = name  # of several tries the last one
     return sorted(found.values(), key=lambda name: kept.steps[name].number)
 
@@ -187,7 +187,7 @@ def warn(run: Attempt) -> None:
     if steps is None or kept is None or run.is_past:
         return
     for name, other in steps.reordered.items():
-        if name not in kept.steps or _is_handlers(kept.steps[name]):
+        if name not in kept.after_failures and (name not in kept.steps or _is_handlers(kept.steps[name])):
             TaskLog(run).warning(
                 f"{name!r} came before {other!r} at an earlier start, and after it now: the code has changed, or took "
                 "much longer outside of its steps. A choice by their order may differ: ctx.first stores a choice"
