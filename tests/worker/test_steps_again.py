@@ -67,3 +67,46 @@ async def test_the_second_try_gets_the_stored_end_of_the_first(ff, caplog, how: 
     assert await run.result() == ["late", end]
     assert ran == {"pay": 1, str(["late", end]): 2}
     assert not caplog.records
+
+
+@app.task
+async def think(ctx: Context) -> str:
+    await ctx.sleep("thinking", 100)
+    return "42"
+
+
+@app.task
+async def impatient(ctx: Context) -> None:
+    busy = asyncio.create_task(ctx.step("meanwhile", asyncio.sleep, 20))
+    try:
+        async with asyncio.timeout(10):
+            seen = ["in time", await ctx.call(think)]
+    except TimeoutError:
+        await ctx.sleep("a start while the call goes on", 20)
+        seen = ["late", await ctx.call(think)]
+    await busy
+    ran[str(seen)] += 1
+    await ctx.sleep("once more from the top", 100)
+
+
+async def test_a_late_call_stays_late(ff) -> None:
+    """Its result is stored by then, for the second request."""
+    await (await ff.submit(impatient)).result()
+    assert ran == {"['late', '42']": 2}
+
+
+@app.task(retries=1)
+async def apologise(ctx: Context) -> None:
+    try:
+        await ctx.step("pay", succeeds if ctx.attempt else fails)
+    except StepFailed:
+        await ctx.step("say sorry", lambda: None)
+        raise
+
+
+@pytest.mark.parametrize("policy", ["run", "ask"])
+async def test_a_step_after_a_failure_is_no_former_name(ff, caplog, monkeypatch, policy: str) -> None:
+    """The next attempt has no reason to come to it."""
+    monkeypatch.setenv("FLOWFABRIC_ON_CHANGED_STEPS", policy)
+    await (await ff.submit(apologise)).result()
+    assert "say sorry" not in caplog.text

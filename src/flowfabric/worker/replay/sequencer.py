@@ -127,9 +127,9 @@ class Sequencer:
         ends = sorted(step.finished_at_ms for step in kept.steps.values())
         expected: dict[str | TimerId, _Expectation] = {}
         for name, step in kept.steps.items():
-            if called_by(name) in kept.steps:  # the wait for a call, whose result is requested instead
-                continue
             waitpoint = kept.waitpoints.get(name)
+            if waitpoint is not None and called_by(name) in kept.steps:
+                continue  # the wait for a call, whose result is requested instead
             began_ms = step.started_at_ms or (waitpoint.created_at_ms if waitpoint is not None else 0)
             before = bisect_right(ends, began_ms)
             pause_s = (began_ms - ends[before - 1]) / 1_000 if before else 0.0
