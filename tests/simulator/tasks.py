@@ -15,6 +15,7 @@ from typing import Any
 
 from flowfabric import App, Context, PermanentError, SignalTimeout, StepFailed, SyncContext, distinct
 from flowfabric.contract.policies import StreamPolicy
+from flowfabric.deadlines import drop_error
 from tests.simulator.history import History
 from tests.simulator.loop import pause
 
@@ -155,6 +156,12 @@ class Interpreter:
     async def do(self, item: Item) -> Any:
         return await getattr(self, f"do_{item['do']}")(item)
 
+    def _start(self, item: Item) -> asyncio.Task[Any]:
+        """Start a branch whose error may go unread."""
+        branch = asyncio.create_task(self.do(item))
+        branch.add_done_callback(drop_error)
+        return branch
+
     async def do_step(self, item: Item) -> Any:
         ctx, name = self.ctx, item["name"]
         if item.get("undo") == "before":
@@ -209,7 +216,7 @@ class Interpreter:
         """Return the results in the order of their coming."""
         if self.is_plain:
             return await self.do_gather(item)
-        branches = [asyncio.create_task(self.do(each)) for each in item["items"]]
+        branches = [*map(self._start, item["items"])]
         return [await each for each in asyncio.as_completed(branches)]
 
     async def do_again(self, item: Item) -> Any:
@@ -218,7 +225,7 @@ class Interpreter:
         if self.is_plain:
             return await self.do(inner)
         beside = {"do": "step", "name": f"{item['name']}.beside", "seconds": item["timeout"] + 1}
-        busy = asyncio.create_task(self.do(beside))
+        busy = self._start(beside)
         try:
             async with asyncio.timeout(item["timeout"]):
                 value = ["in time", await self.do(inner)]
