@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 
 from flowfabric import App, Context, StepFailed
+from flowfabric.contract.step import StepDone
+from flowfabric.worker.steps import steps_of
 
 LIMIT_S = 0.0625
 app = App("again")
@@ -110,3 +112,23 @@ async def test_a_step_after_a_failure_is_no_former_name(ff, caplog, monkeypatch,
     monkeypatch.setenv("FLOWFABRIC_ON_CHANGED_STEPS", policy)
     await (await ff.submit(apologise)).result()
     assert "say sorry" not in caplog.text
+
+
+@app.task
+async def stores_twice(ctx: Context) -> None:
+    journal = steps_of(ctx._run).journal
+    for name in ("one", "two", "one"):
+        await journal.store([StepDone(name=name)])
+
+
+async def test_a_name_that_may_be_stored_goes_without_the_number_of_steps(ff) -> None:
+    """With the number of steps, Valkey and Postgres would write the entry again without reading it."""
+    store, numbers = ff.backend.step.store, []
+
+    async def note(command: Any) -> Any:
+        numbers.append(command.after)
+        return await store(command)
+
+    ff.backend.step.store = note
+    await (await ff.submit(stores_twice)).result()
+    assert numbers == [None, 1, None]
