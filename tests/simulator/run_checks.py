@@ -76,6 +76,19 @@ def check_steps(outcome: Outcome, history: History) -> None:
             history.violate("a stored step runs again", note, note.run)
 
 
+def check_step_counts(outcome: Outcome, history: History) -> None:
+    """A worker sends the number of steps only with new names. Valkey and Postgres rely on that."""
+    stored: dict[tuple[str, str], Any] = {}
+    for call in history.called("step.store"):
+        command, run = call.command, call.command.execution_id
+        for name in command.forget:
+            stored.pop((run, name), None)
+        for step in command.steps if call.is_ok else ():
+            is_again = stored.setdefault((run, step.name), command) != command
+            if is_again and command.after is not None and outcome.is_one_story(run):
+                history.violate("a stored name is sent as a new one", command, run)
+
+
 def check_values(outcome: Outcome, history: History) -> None:
     """A task gets the same values at each start."""
     latest: dict[tuple[str, str, int], Any] = {}

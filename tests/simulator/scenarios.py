@@ -185,9 +185,12 @@ class _Drawer:
                 item |= maybe(do in ("first", "within"), timeout=[1, 2, 3])
                 item |= maybe(0.5 * (do == "collect"), in_turn=[1])
             case "again":
-                inner = ["step", *["call", "wait", "sleep"] * (depth < 2)]
+                inner = ["step", *["call", "call", "wait", "sleep"] * (depth < 2)]
                 item |= {"items": [self.item(chance.choice(inner), f"{place}.0", depth)]}
                 item |= maybe(1, timeout=[1, 2])
+                if (first := item["items"][0]).get("unnamed") and chance.random() < 0.6:
+                    plans = [self.plan(depth + 1, f"{place}.1.{n}.") for n in range(len(first["plans"]))]
+                    item["items"].append(first | {"name": f"call{place}.1", "plans": plans})
             case "race":
                 item["items"] = [
                     {"do": "step", "name": f"race{place}.{n}", "catch": 1}

@@ -220,8 +220,10 @@ class Interpreter:
         return [await each for each in asyncio.as_completed(branches)]
 
     async def do_again(self, item: Item) -> Any:
-        """Give a step, wait or call a time limit, beside a step that outlasts it. If it is late, begin it again."""
-        inner = {name: value for name, value in _cut(item)[0].items() if name not in ("undo", "retries")}
+        """Give a step, wait or call a time limit, beside a step that outlasts it. If late, begin it or another."""
+        inner, *others = (
+            {key: each[key] for key in each if key not in ("undo", "retries")} for each in _cut(item)
+        )
         if self.is_plain:
             return await self.do(inner)
         beside = {"do": "step", "name": f"{item['name']}.beside", "seconds": item["timeout"] + 1}
@@ -230,7 +232,7 @@ class Interpreter:
             async with asyncio.timeout(item["timeout"]):
                 value = ["in time", await self.do(inner)]
         except TimeoutError:
-            value = ["again", await self.do(inner)]
+            value = ["again", await self.do(others[0] if others else inner)]
         return [value, await busy]
 
     async def do_collect(self, item: Item) -> Any:
