@@ -107,6 +107,35 @@ async def test_handlers_that_take_too_long_are_handed_back(backend: Backend, rig
     assert [attempt.attempt_type for attempt in attempts] == ["initial", "reclaim"]
 
 
+@app.task
+async def locks(ctx: Context) -> None:
+    try:
+        await resumable(ctx)
+    finally:
+        await ctx.step("unlock", started.append, -1)
+
+
+@app.task
+def locks_plainly(ctx: SyncContext) -> None:
+    try:
+        watches(ctx)
+    finally:
+        ctx.step("unlock", started.append, -1)
+
+
+@pytest.mark.parametrize("task", [locks, locks_plainly])
+async def test_a_step_that_cleans_up_is_left_to_the_next_worker(backend: Backend, rig: Rig, task) -> None:
+    """Otherwise the task would go on there without its lock, and never unlock again."""
+    first = Worker(backend, app)
+    await first.start()
+    execution_id = await rig.submit(task)
+    await until(lambda: started == [0])
+    await first.stop(drain_timeout=0)
+    async with Worker(backend, app):
+        assert isinstance(await rig.result(execution_id), ResultCompleted)
+    assert started == [0, 1, -1]
+
+
 async def test_a_handler_may_use_its_cancellation_to_finish(backend: Backend, rig: Rig) -> None:
     """A handler that returns a value when it is cancelled by a drain has finished: its result counts."""
     worker = Worker(backend, app)
