@@ -13,7 +13,7 @@ from typing import Any
 
 from tests.simulator.clients import ON_NAMESPACES, ON_RUNS
 from tests.simulator.faults import FAULTS
-from tests.simulator.tasks import OPTIONS, Item
+from tests.simulator.tasks import OPTIONS, RENAMED, Item
 
 Event = dict[str, Any]
 
@@ -34,6 +34,9 @@ def draw(seed: str) -> list[Event]:
     kinds = _some(chance, OPTIONS, chance.choice([0.05, 0.2, 0.5]))
     items, operations = _some(chance, ITEMS, 0.7), _some(chance, ON_RUNS, 0.6)
     namespaces = ["default"] * 2 + ["other"] * (chance.random() < 0.3)
+    faults = _faults(random.Random(f"{seed}/faults"))
+    if any(each["fault"] == "deploy" for each in faults):
+        kinds += [*RENAMED] * (1 + len(kinds) // 2)
     events: list[Event] = []
     for number in range(SUBMISSIONS):
         drawer = _Drawer(random.Random(f"{seed}/run/{number}"), kinds, items)
@@ -47,7 +50,7 @@ def draw(seed: str) -> list[Event]:
             _on_namespace(chance, operations, chance.choice(namespaces)) for _ in range(chance.randint(1, 7))
         ]
     if chance.random() < 0.85:
-        events += _faults(random.Random(f"{seed}/faults"))
+        events += faults
     setups = [
         (0.25, {"servers": 1}),  # no other server's writes cover up a lost wake-up
         (0.3, {"versions": True}),
