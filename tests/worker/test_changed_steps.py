@@ -203,6 +203,38 @@ async def test_no_call_of_a_renamed_task_is_made_again(rig: Rig, way: str, *, ha
     assert await log_of(rig, run) == ""
 
 
+async def test_a_call_after_one_that_was_cut_off_stays_apart(rig: Rig) -> None:
+    """The renamed task's second call does not take the first one's result, and is not made again."""
+
+    def version(name: str, **options: Any) -> App:
+        app = App("shop")
+
+        @app.task(name=name, **options)
+        async def part(ctx: Context, n: int) -> int:
+            await ctx.step("work", done.update, [f"part {n}"])
+            if n == 1:
+                await ctx.wait_for_signal("never")
+            return n
+
+        @app.task
+        async def whole(ctx: Context) -> int:
+            await ctx.first("in time", answer=ctx.call(part, 1), late=0.05)
+            found = await ctx.call(part, 2)
+            await ctx.step("note", done.update, ["called"])
+            await ctx.wait_for_signal("review")
+            return found
+
+        return app
+
+    async with Worker(rig.stores, version("old")):
+        run = await rig.submit("whole")
+        await until(lambda: done["called"] == 1)
+    async with Worker(rig.stores, version("new", formerly="old")):
+        await rig.answer(run, "review")
+        assert (await rig.result(run)).result.data == b"2"
+    assert done["part 2"] == 1
+
+
 def renamed(name: str, **options: Any) -> App:
     """Make a version of a plain task of this name that calls another one."""
     app = App("shop")
