@@ -120,10 +120,7 @@ def last_runner(events: Sequence[LeaseEvent], lease: Lease) -> WorkerInstance | 
     unused = {
         event.lease_epoch
         for event in events
-        if event.actor in (OTHER_CODE, OTHER_INPUT)
-        or event.reason == CALLER_GONE
-        # A lease that a limit turned back has passed `place`, unless its worker has no version.
-        or (event.reason == undo_claim.REASON and version_of(event.worker_instance) is None)
+        if event.actor in (OTHER_CODE, OTHER_INPUT) or event.reason in (CALLER_GONE, undo_claim.REASON)
     }
     for event in reversed(events):
         if event.name is LeaseEventName.REPLAY_INITIATED:
