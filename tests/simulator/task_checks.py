@@ -14,6 +14,7 @@ from tests.simulator.clients import BY_OPERATOR
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS
 from tests.simulator.outcome import Outcome
+from tests.simulator.tasks import RENAMED
 
 HARMLESS_FAULTS = ("lost_wakeups", "wrong_worker_clock")
 UNPINNING_FAULTS = ("freeze_worker", "cut_worker", "kill_server", "freeze_server", "failover", *CLOCK_FAULTS)
@@ -74,6 +75,9 @@ def check_once(outcome: Outcome, history: History) -> None:
                 member.input.data for member in call.command.members
             )  # no two calls have the same
             name = inputs if b'"plan"' in inputs else call.command.name
+            # A call that has failed is made anew if its task has a new name by the next attempt.
+            is_renamed = any(member.kind in RENAMED.values() for member in call.command.members)
+            name = (name, is_renamed and not call.reply.waitpoint.endswith("~0"))
             children[call.command.execution_id, name].add(call.reply.child_id)
     began_anew = {note.run for note in history.notes["start"] if note.life}
     for (run, name), ids in children.items():
@@ -198,9 +202,10 @@ def check_versions(outcome: Outcome, history: History) -> None:
         return
     well_until = min((each.began for each in history.faults if each.name in UNPINNING_FAULTS), default=NEVER)
     starts, claims = defaultdict(list), defaultdict(list)
+    # A second revocation may hit the lease of another version before the store has taken it back.
+    revoked = Counter(command.execution_id for command in history.requested("lease.revoke"))
     for note in history.notes["start"]:
-        # A task that is replayed to find its undo functions notes a start, too, long after its lease.
-        if note.t < min(well_until, outcome.leased_at[note.run].get(note.epoch, 0) + 1):
+        if not note.is_past and note.t < min(well_until, outcome.leased_at[note.run].get(note.epoch, 0) + 1):
             starts[note.run].append(note)
     for at, name, command in history.requests:
         if name == "lease.claim":
@@ -211,7 +216,7 @@ def check_versions(outcome: Outcome, history: History) -> None:
             for (namespace, instance), times in claims.items() if has_left else ():
                 is_of_version = namespace == first.namespace and instance.endswith(f":v-{first.version}")
                 is_alive = times[0] < first.t and times[-1] > second.t + 1
-                if is_of_version and is_alive and not outcome.was_rerun(run):
+                if is_of_version and is_alive and not outcome.was_rerun(run) and revoked[run] < 2:
                     history.violate("a run leaves its version", (first, second, instance), run)
 
 
