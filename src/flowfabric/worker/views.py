@@ -170,7 +170,7 @@ class HandlerView(View):
 
         It is the same at each start of the task that asks for its names in the same order.
         """
-        return steps_of(self._run).name_call(name)
+        return steps_of(self._run).calls.take(name)
 
     def resource(self, kind: type[Value]) -> Value:
         """Return the `@app.resource` of this type, shared by all tasks of the worker.

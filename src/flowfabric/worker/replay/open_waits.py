@@ -96,7 +96,7 @@ class OpenWaits:
         # The list of approvals must not miss one that waits beside a timer.
         is_approval = SuspensionReason.WAITING_FOR_APPROVAL in reasons
         lease = self._run.lease
-        condition, children = _condition_of(waits, gathered), self._steps.children
+        condition, children = _condition_of(waits, gathered), self._steps.calls.children
         pause = PauseRequested(None)
         pause.suspend = Suspend(
             execution_id=lease.execution_id,

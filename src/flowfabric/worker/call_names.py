@@ -1,0 +1,39 @@
+"""The calls of one start of a handler: their names, their runs, and the room that their results take."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+
+from flowfabric.contract.ids import ExecutionId
+
+
+class CallNames:
+    """Belongs to the worker's event loop."""
+
+    def __init__(self, requested: Container[str]) -> None:
+        """`requested` has the names of all steps, waits and calls that the handler has begun."""
+        self._requested: Container[str] = requested
+        self._taken: set[str] = set()
+        self.first_arguments: dict[str, str] = {}
+        """By the names of calls that were given up: the digests of the arguments that they stand for."""
+        self.children: dict[str, ExecutionId] = {}
+        """The called runs, by the keys of the waitpoints that hear of their ends."""
+        self.by_key: dict[str, str] = {}
+        """The names of the calls that have waited, by the same keys."""
+        self.result_bytes: int = 0
+        """Of the results that were stored in this start."""
+        self.large_bytes: int = 0
+        """Of the large ones among them."""
+
+    def take(self, name: str) -> str:
+        """Return a name for a call that has none of its own: that of its task, with a number from the second on."""
+        found, number = name, 1
+        while found in self._requested or found in self._taken:
+            number += 1
+            found = f"{name} ({number})"
+        self._taken.add(found)
+        return found
+
+    def free(self, name: str) -> None:
+        """Free a name: the handler has given the call up, and may make it again."""
+        self._taken.discard(name)
