@@ -39,8 +39,8 @@ def test_former_failures() -> None:
 def test_a_seed_has_one_history(tmp_path: Path) -> None:
     """It is the same byte for byte in another interpreter and after another seed, with threads and children."""
     alone, second = tmp_path / "alone", tmp_path / "second"
-    simulate("--seed", 253, "--history", alone)
-    simulate("--seed", 252, "--seeds", 2, "--history", second)
+    simulate("--seed", 292, "--history", alone)
+    simulate("--seed", 291, "--seeds", 2, "--history", second)
     assert all(word in alone.read_text() for word in ("[fault]", "'kind': 'threaded'", "'kind': 'isolated'"))
     assert alone.read_bytes() == second.read_bytes()
 
