@@ -12,7 +12,7 @@ import pytest
 from flowfabric import App, Context, SyncContext
 from flowfabric.contract.attempt import AttemptReadLog
 from flowfabric.contract.errors import Misuse
-from flowfabric.contract.execution import ResultCompleted
+from flowfabric.contract.execution import ExecutionList, ResultCompleted
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.suspension import SuspensionList, WaitpointRead
 from flowfabric.worker import Worker
@@ -190,9 +190,14 @@ async def test_no_call_of_a_renamed_task_is_made_again(rig: Rig, way: str, *, ha
 
         return app
 
+    async def is_at_rest() -> bool:
+        runs = (await rig.stores.execution.list(ExecutionList())).executions
+        return not {each.public_state for each in runs} & {PublicState.WAITING, PublicState.ACTIVE}
+
     async with Worker(rig.stores, version("old")):
         run = await rig.submit("whole")
         await until(lambda: done["part 1"] == 1)
+        await until(is_at_rest)  # so that the stopping worker hands nothing back
         await rig.until_state(run, PublicState.SUSPENDED)
     async with Worker(rig.stores, version("new", formerly="old")):
         await rig.answer(run, "review")
