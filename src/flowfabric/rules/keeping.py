@@ -20,15 +20,16 @@ def kept_until_ms(view: View, subject: Subject, parent: Subject | None) -> int:
         return limits.TIMESTAMP_MAX_MS
     if is_flow(parent):
         until_ms = max(until_ms, parent.record.retention_due_at_ms or 0)
-    if _has_deeds(subject, parent):
+    if _is_for_undoing(subject, parent):
         until_ms = max(until_ms, _to_undo_until_ms(view, subject, parent))
     return until_ms
 
 
-def _has_deeds(subject: Subject, parent: Subject) -> bool:
-    """Say whether it may have to be undone. The caller of a flow has noted that for its members."""
-    noted = parent.relations if is_flow(subject) else subject.relations
-    return noted.undo_at_ms is not None or noted.undoing > 0
+def _is_for_undoing(subject: Subject, parent: Subject) -> bool:
+    """Say whether it or its caller may have to be undone. The undoing replays the caller, which reads its result."""
+    is_needed = is_flow(subject) or (subject.has_succeeded and not subject.relations.outlives)
+    noted = (subject.relations, parent.relations) if is_needed else (subject.relations,)
+    return any(each.undo_at_ms is not None or each.undoing > 0 for each in noted)
 
 
 def _to_undo_until_ms(view: View, subject: Subject, parent: Subject) -> int:

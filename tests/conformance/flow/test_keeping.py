@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from flowfabric.contract.errors import ExecutionNotFound
 from flowfabric.contract.relations import UNDOES_TAG
 from flowfabric.contract.states import FailureClass, PublicState
@@ -60,6 +62,24 @@ async def test_a_call_that_is_undone_after_its_caller_was_removed(world: World) 
     await world.advance(MONTH_MS)
     for each in (called.child_id, working.execution_id, undoing.execution_id):
         await world.refused(ExecutionNotFound, world.execution.describe(each))
+
+
+@pytest.mark.parametrize("can_be_undone", [True, False])
+async def test_a_result_stays_for_the_undoing_of_its_caller(world: World, *, can_be_undone: bool) -> None:
+    """The undoing replays the caller, whose steps lack a large result."""
+    caller = await world.leased()
+    called = await world.flow.call(caller, name="c", members=(member("c", policy=SHORT),))
+    await world.execution.complete(await world.claim_one())
+    if can_be_undone:
+        await world.flow.call(caller, name="undo", members=(member("u"),), undoes=True)
+    await world.execution.fail(caller, failure_class=FailureClass.PERMANENT)
+    await world.advance(0)
+    await world.advance(60_000)
+    if can_be_undone:
+        assert (await world.execution.describe(called.child_id)).public_state is PublicState.COMPLETED
+        await world.execution.complete(await world.claim_one())
+        await world.advance(MONTH_MS)
+    await world.refused(ExecutionNotFound, world.execution.describe(called.child_id))
 
 
 async def test_a_workflow_that_nothing_undoes(world: World) -> None:
