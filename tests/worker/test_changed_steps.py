@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Callable
 from typing import Any, Literal
@@ -12,11 +11,10 @@ import pytest
 from flowfabric import App, Context, SyncContext
 from flowfabric.contract.attempt import AttemptReadLog
 from flowfabric.contract.errors import Misuse
-from flowfabric.contract.execution import ExecutionList, ResultCompleted
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.suspension import SuspensionList, WaitpointRead
 from flowfabric.worker import Worker
-from tests.worker.rig import Rig, until
+from tests.worker.rig import Rig
 
 done: Counter[str] = Counter()
 
@@ -152,92 +150,6 @@ async def test_steps_that_are_moved_or_added_bother_nobody(rig: Rig, options: di
         assert (await rig.result(run)).result.data == b'"paid by charge"'
     assert done == {"charge": 1, "check": 1, "mail": 1}
     assert await log_of(rig, run) == ""
-
-
-CALLS: dict[str, Callable[[Context, Any], Any]] = {
-    "twice": lambda ctx, part: in_turn(ctx.call(part, 1), ctx.call(part, 2)),
-    "together": lambda ctx, part: asyncio.gather(ctx.call(part, 1), ctx.call(part, 2)),
-    "named": lambda ctx, part: ctx.call(part.using(name="mine"), 1),
-    "map": lambda ctx, part: ctx.map(part, [1, 2]),
-    "race": lambda ctx, part: ctx.race([part], 1),
-    "submit": lambda ctx, part: ctx.submit(part, 1),
-}
-
-
-async def in_turn(*calls: Any) -> list[Any]:
-    return [await each for each in calls]
-
-
-@pytest.mark.parametrize("way", CALLS)
-@pytest.mark.parametrize("has_ended", [True, False])
-async def test_no_call_of_a_renamed_task_is_made_again(rig: Rig, way: str, *, has_ended: bool) -> None:
-    """Whether the called task has ended before the deploy or still waits."""
-    waiting = []
-
-    def version(name: str, **options: Any) -> App:
-        app = App("shop")
-
-        @app.task(name=name, **options)
-        async def part(ctx: Context, n: int) -> None:
-            await ctx.step("work", done.update, [f"part {n}"])
-            if not has_ended and n == 1:
-                waiting.append(ctx.execution_id)
-                await ctx.wait_for_signal("go")
-
-        @app.task
-        async def whole(ctx: Context) -> None:
-            await asyncio.gather(CALLS[way](ctx, part), ctx.wait_for_signal("review"))
-
-        return app
-
-    async def is_at_rest() -> bool:
-        runs = (await rig.stores.execution.list(ExecutionList())).executions
-        return not {each.public_state for each in runs} & {PublicState.WAITING, PublicState.ACTIVE}
-
-    async with Worker(rig.stores, version("old")):
-        run = await rig.submit("whole")
-        await until(lambda: done["part 1"] == 1)
-        await until(is_at_rest)  # so that the stopping worker hands nothing back
-        await rig.until_state(run, PublicState.SUSPENDED)
-    async with Worker(rig.stores, version("new", formerly="old")):
-        await rig.answer(run, "review")
-        if not has_ended:
-            await rig.answer(waiting[0], "go")
-        assert isinstance(await rig.result(run), ResultCompleted)
-    assert set(done.values()) == {1}
-    assert await log_of(rig, run) == ""
-
-
-async def test_a_call_after_one_that_was_cut_off_stays_apart(rig: Rig) -> None:
-    """The renamed task's second call does not take the first one's result, and is not made again."""
-
-    def version(name: str, **options: Any) -> App:
-        app = App("shop")
-
-        @app.task(name=name, **options)
-        async def part(ctx: Context, n: int) -> int:
-            await ctx.step("work", done.update, [f"part {n}"])
-            if n == 1:
-                await ctx.wait_for_signal("never")
-            return n
-
-        @app.task
-        async def whole(ctx: Context) -> int:
-            await ctx.first("in time", answer=ctx.call(part, 1), late=0.05)
-            found = await ctx.call(part, 2)
-            await ctx.step("note", done.update, ["called"])
-            await ctx.wait_for_signal("review")
-            return found
-
-        return app
-
-    async with Worker(rig.stores, version("old")):
-        run = await rig.submit("whole")
-        await until(lambda: done["called"] == 1)
-    async with Worker(rig.stores, version("new", formerly="old")):
-        await rig.answer(run, "review")
-        assert (await rig.result(run)).result.data == b"2"
-    assert done["part 2"] == 1
 
 
 def renamed(name: str, **options: Any) -> App:

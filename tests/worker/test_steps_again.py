@@ -71,6 +71,35 @@ async def test_the_second_try_gets_the_stored_end_of_the_first(ff, caplog, how: 
     assert not caplog.records
 
 
+async def flaky() -> int:
+    ran["tries"] += 1
+    await asyncio.sleep(10)  # sleeps: by virtual time
+    if ran["tries"] == 1:
+        raise ConnectionError
+    return 42
+
+
+@app.task
+async def tries_again(ctx: Context, limit_s: float) -> None:
+    busy = asyncio.create_task(ctx.step("meanwhile", asyncio.sleep, 60))
+    tries = ctx.using(retries=1, backoff="10s")
+    try:
+        async with asyncio.timeout(limit_s):
+            seen = ["in time", await tries.step("pay", flaky)]
+    except TimeoutError:
+        seen = ["late", await tries.step("pay", flaky)]
+    await busy
+    ran[str(seen)] += 1
+    await ctx.sleep("once more from the top", 100)
+
+
+@pytest.mark.parametrize("limit_s", [5, 15])
+async def test_the_tries_of_a_step_go_on(ff, limit_s: float) -> None:
+    """The limit cuts off the first try, or the pause after it."""
+    await (await ff.submit(tries_again, limit_s)).result()
+    assert ran == {"tries": 2, "['late', 42]": 2}
+
+
 @app.task
 async def think(ctx: Context) -> str:
     await ctx.sleep("thinking", 100)
@@ -97,21 +126,40 @@ async def test_a_late_call_stays_late(ff) -> None:
     assert ran == {"['late', '42']": 2}
 
 
-@app.task(retries=1)
-async def apologise(ctx: Context) -> None:
+@app.task(retries=3)
+async def apologise(ctx: Context, fails_in: int) -> None:
+    if ctx.attempt < fails_in:
+        raise ConnectionError
     try:
-        await ctx.step("pay", succeeds if ctx.attempt else fails)
+        await ctx.step("pay", fails if ctx.attempt == fails_in else succeeds)
     except StepFailed:
         await ctx.step("say sorry", lambda: None)
         raise
 
 
 @pytest.mark.parametrize("policy", ["run", "ask"])
-async def test_a_step_after_a_failure_is_no_former_name(ff, caplog, monkeypatch, policy: str) -> None:
+@pytest.mark.parametrize("fails_in", [0, 1])
+async def test_a_step_after_a_failure_is_no_former_name(
+    ff, caplog, monkeypatch, policy: str, fails_in: int
+) -> None:
     """The next attempt has no reason to come to it."""
     monkeypatch.setenv("FLOWFABRIC_ON_CHANGED_STEPS", policy)
-    await (await ff.submit(apologise)).result()
+    await (await ff.submit(apologise, fails_in)).result()
     assert "say sorry" not in caplog.text
+
+
+@app.task(retries=2)
+async def renames(ctx: Context) -> None:
+    if ctx.attempt == 0:
+        await ctx.using(retries=1).step("prepare", fails)
+    await ctx.step("pay" if ctx.attempt == 2 else "charge", succeeds)
+    if ctx.attempt == 1:
+        raise ConnectionError
+
+
+async def test_the_failure_of_an_earlier_attempt_hides_no_former_name(ff, caplog) -> None:
+    await (await ff.submit(renames)).result()
+    assert 'formerly="charge"' in caplog.text
 
 
 @app.task

@@ -188,6 +188,12 @@ def member_id(flow_id: ExecutionId, name: str) -> ExecutionId:
     return ExecutionId(flow_id[:-36] + uuid)
 
 
+def call_id(caller_id: ExecutionId, since_ms: int, name: str, undone_at_ms: int = 0) -> ExecutionId:
+    """Return the id of a called run. It follows from its name, and from since when the caller has its calls."""
+    undone = f" {undone_at_ms}" if undone_at_ms else ""
+    return member_id(member_id(caller_id, f"{since_ms}{undone}"), name)
+
+
 def digest_of(members: Sequence[FlowMember]) -> str:
     """Return what tells apart what is done with other arguments; options of a run, as its retries, may change."""
     digest = hashlib.sha256()

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from flowfabric.contract.documents import DocumentKind
 from flowfabric.contract.errors import LeaseRevoked
 from flowfabric.contract.flow import FlowCall, FlowCalled
-from flowfabric.contract.flow_graph import digest_of, member_id
+from flowfabric.contract.flow_graph import call_id, digest_of, member_id
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.relations import ACTIVE, RELATIONS_KEY, WAITING, decode, encode, end_key
 from flowfabric.rules import fencing
@@ -71,12 +71,10 @@ def call(view: View, command: FlowCall, child_id: ExecutionId, parts: Sequence[P
 def child_id_of(command: FlowCall, caller: Loaded) -> ExecutionId:
     """Return the id of the called run, from the caller with its relations.
 
-    It follows from the name and from since when the caller has its calls: a later attempt finds the calls of the one
-    before it, and so does a replay that goes on where a run has failed.
+    A later attempt finds the calls of the one before it, and so does a replay that goes on where a run has failed.
     """
     since_ms = decode(caller.documents.get(RELATIONS_KEY)).calls_since_ms or caller.record.run_started_at_ms
-    undone = f" {command.undone_at_ms}" if command.undone_at_ms else ""
-    return member_id(member_id(command.execution_id, f"{since_ms}{undone}"), command.name)
+    return call_id(command.execution_id, since_ms, command.name, command.undone_at_ms)
 
 
 def recall(view: View, command: FlowCall, child_id: ExecutionId) -> FlowCalled | ExecutionId:

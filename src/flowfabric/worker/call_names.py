@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Iterable, Sequence
+from typing import Any
 
 from flowfabric.contract.ids import ExecutionId
 
@@ -16,6 +17,10 @@ class CallNames:
         self._taken: set[str] = set()
         self.first_arguments: dict[str, str] = {}
         """By the names of calls that were given up: the digests of the arguments that they stand for."""
+        self.formerly: dict[str, Sequence[str]] = {}
+        """The former names of the called tasks that have any."""
+        self.inherited: set[str] = set()
+        """Former names that a call has taken over."""
         self.children: dict[str, ExecutionId] = {}
         """The called runs, by the keys of the waitpoints that hear of their ends."""
         self.by_key: dict[str, str] = {}
@@ -24,6 +29,10 @@ class CallNames:
         """Of the results that were stored in this start."""
         self.large_bytes: int = 0
         """Of the large ones among them."""
+
+    def note_tasks(self, tasks: Iterable[Any]) -> None:
+        """Note the former names of the tasks of a call."""
+        self.formerly.update((task.name, task.formerly) for task in tasks if getattr(task, "formerly", ()))
 
     def take(self, name: str) -> str:
         """Return a name for a call that has none of its own: that of its task, with a number from the second on."""

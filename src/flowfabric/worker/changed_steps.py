@@ -1,4 +1,4 @@
-"""Steps and calls that today's code makes otherwise than the journal has them, and that may be paid for twice.
+"""Steps that today's code makes otherwise than the journal has them, and that may be paid for twice.
 
 A step is suspicious when it is new where the run has done another one that the task has not asked for. By default it
 runs, and a warning follows if nothing asks for the other one; `on_changed_steps="ask"` has a person decide before.
@@ -12,17 +12,13 @@ import inspect
 import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Literal, cast
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 
 from flowfabric.contract import limits
-from flowfabric.contract.backend import Stores
-from flowfabric.contract.errors import FlowFabricError, Misuse, Refused
-from flowfabric.contract.execution import ExecutionReadContext
-from flowfabric.contract.flow_graph import FlowMember, member_id
-from flowfabric.contract.ids import ExecutionId
-from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
+from flowfabric.contract.errors import FlowFabricError, Misuse
+from flowfabric.contract.payloads import Payload
 from flowfabric.contract.relations import called_by, end_key
 from flowfabric.contract.step import NOTE, StepDone, StepInfo
 from flowfabric.worker.journal import StoredJournal, tried_name
@@ -36,7 +32,6 @@ if TYPE_CHECKING:
 OnChangedSteps = Literal["ask", "run"]
 Names = str | Sequence[str]
 VARIABLE: Final = "FLOWFABRIC_ON_CHANGED_STEPS"
-AT_ONCE: Final = 64
 _QUESTION: Final = ": new or renamed"
 _FORMER: Final = ": formerly"
 _NAME_BYTES_MAX: Final = limits.WAITPOINT_KEY_BYTES_MAX - len(_QUESTION)
@@ -103,19 +98,20 @@ def _name_in(steps: Steps, kept: StoredJournal, name: str, formerly: Sequence[st
     chosen = kept.steps.get(_beside(name, _FORMER))
     if chosen is not None:
         formerly = (msgspec.json.decode(chosen.payload.data, type=str),)
-    if not formerly or _has(steps, kept, name):
+    if not formerly or is_stored(steps, kept, name):
         return name
     undone = kept.undone.get(name)
     for former in formerly:
         known = kept.steps.get(former)
         is_undone = known is not None and undone is not None and undone.covers(known)
-        if _has(steps, kept, former) and not is_undone and former not in steps.names:
+        if is_stored(steps, kept, former) and not is_undone and former not in steps.names:
             steps.renamed[name] = former
             return former
     return name
 
 
-def _has(steps: Steps, kept: StoredJournal, name: str) -> bool:
+def is_stored(steps: Steps, kept: StoredJournal, name: str) -> bool:
+    """Say whether the journal has a step or call."""
     is_called = end_key(name, steps.run.lease.attempt_index) in kept.waitpoints
     return is_called or name in kept.steps or name_came(name) in kept.steps
 
@@ -208,57 +204,3 @@ def warn(run: Attempt) -> None:
                 f"{name!r} is new, and nothing asks any more for {former!r}, which this run has {what}. If they are "
                 f"the same, it is {what} twice: {cure}"
             )
-
-
-# Calls with other arguments -------------------------------------------------------------------------------------------
-
-
-async def describe_change(
-    stores: Stores, name: str, members: Sequence[FlowMember], child_id: ExecutionId
-) -> str:
-    """Name the arguments that have changed, and say how they stay the same; empty if only a task has a new name."""
-    what = await _find_change(stores, members, child_id)
-    return what and (
-        f"{name!r} was called before the task started again, and now gets {what}: what is not the same at each "
-        'start, as the time, has to come from a step, as in `until=await ctx.step("until", time.time)`'
-    )
-
-
-async def _find_change(stores: Stores, members: Sequence[FlowMember], child_id: ExecutionId) -> str:
-    is_alone = len(members) == 1 and not members[0].is_flow
-    tasks = [member for member in members if not member.is_flow]
-    is_renamed = False
-    for start in range(0, len(tasks), AT_ONCE):
-        some = tasks[start : start + AT_ONCE]
-        ids = [child_id if is_alone else member_id(child_id, member.name) for member in some]
-        reads = (stores.execution.read_context(ExecutionReadContext(execution_id=each)) for each in ids)
-        for member, before in zip(some, await asyncio.gather(*reads, return_exceptions=True), strict=True):
-            if isinstance(before, Refused):
-                return f"other work: {member.name} is new"
-            if isinstance(before, BaseException):
-                raise before
-            names = _changed_arguments(before.input, member)
-            if names:
-                item = "" if is_alone else f" in {member.kind}[{member.name}]"
-                return f"another `{'`, `'.join(names)}`{item}"
-            is_renamed |= before.kind != member.kind
-    return "" if is_renamed else "other arguments"
-
-
-def _changed_arguments(before: Payload, member: FlowMember) -> list[str]:
-    """Return the names of the arguments that differ, except results of other members."""
-    now = member.input
-    if now == before:
-        return []
-    if now.content_type != JSON_CONTENT_TYPE or before.content_type != JSON_CONTENT_TYPE:
-        return ["input"]
-    left, right = (msgspec.json.decode(each.data) for each in (before, now))
-    if not isinstance(left, dict) or not isinstance(right, dict):
-        return ["input"]
-    passed = {each.into.split("/")[1] for each in member.after if each.into.startswith("/")}
-    old, new = cast("dict[str, Any]", left), cast("dict[str, Any]", right)
-    return sorted(
-        name
-        for name in (old.keys() | new.keys()) - passed
-        if (name in old, old.get(name)) != (name in new, new.get(name))
-    )

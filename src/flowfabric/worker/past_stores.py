@@ -84,12 +84,7 @@ class PastStores:
             waitpoint=end_key(command.name, self._history.attempt_index),
         )
 
-    async def _read_context(self, command: Any) -> ExecutionContext:
-        for each in self._history.called:
-            if each.execution_id == command.execution_id and each.input is not None:
-                return ExecutionContext(
-                    execution_id=each.execution_id, kind=self._history.kind, input=each.input, tags={}
-                )
+    async def _read_context(self, _: object) -> ExecutionContext:
         return ExecutionContext(
             execution_id=self._history.execution_id,
             kind=self._history.kind,

@@ -56,6 +56,8 @@ class Failures:
         """The task that got a result in this round of the event loop."""
         self.together: dict[str, list[str]] = {}
         """Entries that are forgotten with a name, such as the tries of a step."""
+        self.cut_tries: dict[str, Any] = {}
+        """The tries of steps that the handler has cut off, by name. They go on if it begins the step again."""
 
     @property
     def are_open(self) -> bool:
@@ -126,7 +128,7 @@ class Failures:
         again = {part for name in names for part in self.together.get(name, (name,))}
         again -= {each.name for each in self._unsaved}
         if again:
-            await self._journal.forget(sorted(again))
+            await self._journal.forget_failures(sorted(again))
 
 
 def is_retrieved(task: asyncio.Task[Any] | None) -> bool:

@@ -1,0 +1,139 @@
+"""Calls that today's code makes otherwise than an earlier start did: of a renamed task, or with other arguments."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import islice, product
+from typing import Any, Final, cast
+
+import msgspec
+from msgspec.structs import replace
+
+from flowfabric.contract.backend import Stores
+from flowfabric.contract.errors import Refused
+from flowfabric.contract.execution import ExecutionReadContext, ExecutionReadInfo
+from flowfabric.contract.flow_graph import FlowMember, call_id, member_id
+from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
+from flowfabric.worker.changed_steps import is_stored, known_name
+from flowfabric.worker.step_records import name_first_arguments
+from flowfabric.worker.steps import Steps, instantly
+
+AT_ONCE: Final = 64
+NAMINGS_MAX: Final = 256
+"""Combinations of its tasks' present and former names under which a call is looked for."""
+_OTHER_WORK: Final = "other work"
+
+
+async def known_call(steps: Steps, name: str, formerly: Sequence[str], merged: Sequence[str] = ()) -> str:
+    """Return the name under which the run has a call: its own, a former one, or else one of `merged`.
+
+    Two tasks may have become one. Then a second call has been the first of its task: `merged` has those names.
+    """
+    found = await known_name(steps, name, formerly)
+    kept, inherited = steps.journal.kept, steps.calls.inherited
+    if found == name and formerly and kept is not None and not is_stored(steps, kept, name):
+        # A call that was given up stands for its own arguments.
+        others = (each for each in merged if name_first_arguments(each) not in kept.steps)
+        names = [name, *(each for each in formerly if not is_stored(steps, kept, each)), *others]
+        called = await instantly(steps.run, _find_called(steps, names)) if kept.calls_since_ms else ()
+        known = (each for each in names if each in called or is_stored(steps, kept, each))
+        former = next((each for each in known if each not in inherited and each not in steps.names), name)
+        if former != name:
+            steps.renamed[name] = former
+            found = await known_name(steps, name)
+    if found != name:
+        inherited.add(found)
+    return found
+
+
+async def _find_called(steps: Steps, names: Sequence[str]) -> set[str]:
+    """Return the names that have a run. The journal lacks calls of earlier attempts, and of interrupted starts."""
+    run, found = steps.run, set[str]()
+    since_ms = (await steps.journal.read()).calls_since_ms
+    for name in dict.fromkeys(names) if not run.is_past else ():
+        command = ExecutionReadInfo(execution_id=call_id(run.lease.execution_id, since_ms, name))
+        with suppress(Refused):
+            await run.reads.execution.read_info(command)
+            found.add(name)
+    return found
+
+
+def namings(
+    members: Sequence[FlowMember], formerly: Mapping[str, Sequence[str]]
+) -> Iterator[Sequence[FlowMember]]:
+    """Return the members of a call as they are, and then as they were under the former names of their tasks."""
+    yield members
+    kinds = sorted({each.kind for each in members} & formerly.keys())
+    for names in islice(product(*((kind, *formerly[kind]) for kind in kinds)), 1, NAMINGS_MAX):
+        yield [_rename(each, dict(zip(kinds, names, strict=True))) for each in members]
+
+
+def _rename(member: FlowMember, kinds: Mapping[str, str]) -> FlowMember:
+    def rename(name: str) -> str:
+        """A member's default name has that of its task between colons."""
+        for kind, former in kinds.items():
+            if f":{kind}:" in f":{name}:":
+                return f":{name}:".replace(f":{kind}:", f":{former}:", 1)[1:-1]
+        return name
+
+    after = tuple(replace(each, name=rename(each.name)) for each in member.after)
+    return replace(member, name=rename(member.name), kind=kinds.get(member.kind, member.kind), after=after)
+
+
+async def find_change(steps: Steps, members: Sequence[FlowMember], child_id: ExecutionId) -> str:
+    """Name the difference between a call and its run; empty if only tasks have new names."""
+    found = [
+        await _compare(steps.run.reads, each, child_id) for each in namings(members, steps.calls.formerly)
+    ]
+    if "" in found[1:]:
+        return ""
+    return next((each for each in found if not each.startswith(_OTHER_WORK)), found[0]) or "other arguments"
+
+
+def describe_change(name: str, change: str) -> str:
+    """Say how a call has changed, and how it stays the same."""
+    return (
+        f"{name!r} was called before the task started again, and now gets {change}: what is not the same at each "
+        'start, as the time, has to come from a step, as in `until=await ctx.step("until", time.time)`'
+    )
+
+
+async def _compare(stores: Stores, members: Sequence[FlowMember], child_id: ExecutionId) -> str:
+    is_alone = len(members) == 1 and not members[0].is_flow
+    tasks = [member for member in members if not member.is_flow]
+    for start in range(0, len(tasks), AT_ONCE):
+        some = tasks[start : start + AT_ONCE]
+        ids = [child_id if is_alone else member_id(child_id, member.name) for member in some]
+        reads = (stores.execution.read_context(ExecutionReadContext(execution_id=each)) for each in ids)
+        for member, before in zip(some, await asyncio.gather(*reads, return_exceptions=True), strict=True):
+            if isinstance(before, Refused):
+                return f"{_OTHER_WORK}: {member.name} is new"
+            if isinstance(before, BaseException):
+                raise before
+            if before.kind != member.kind:
+                return f"{_OTHER_WORK}: {member.kind} instead of {before.kind}"
+            if change := compare_arguments(before.input, member):
+                return change if is_alone else f"{change} in {member.kind}[{member.name}]"
+    return ""
+
+
+def compare_arguments(before: Payload, member: FlowMember) -> str:
+    """Name the arguments that differ, except results of other members."""
+    now = member.input
+    if now == before:
+        return ""
+    is_json = now.content_type == before.content_type == JSON_CONTENT_TYPE
+    left, right = (msgspec.json.decode(each.data) if is_json else None for each in (before, now))
+    if not isinstance(left, dict) or not isinstance(right, dict):
+        return "another `input`"
+    passed = {each.into.split("/")[1] for each in member.after if each.into.startswith("/")}
+    old, new = cast("dict[str, Any]", left), cast("dict[str, Any]", right)
+    names = sorted(
+        name
+        for name in (old.keys() | new.keys()) - passed
+        if (name in old, old.get(name)) != (name in new, new.get(name))
+    )
+    return f"another `{'`, `'.join(names)}`" if names else ""
