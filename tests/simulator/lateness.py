@@ -68,10 +68,13 @@ async def watch_queues(cluster: Any) -> None:
 
 
 def _fits(claim: Any, info: Any) -> bool:
-    """Whether a claim has to take a run. An undoing may wait for another version, and a retired one leaves new runs."""
+    """Whether a claim has to take a run. Undoings and reruns may wait for a version; a retired one leaves runs."""
     version = version_of(claim.worker_instance)
     is_open = not (
-        info.version or UNDOES_TAG in info.tags or History.current.requested("worker.retire_version")
+        info.version
+        or info.replay_count
+        or UNDOES_TAG in info.tags
+        or History.current.requested("worker.retire_version")
     )
     is_of_version = version in (None, info.version) or is_open
     return (

@@ -191,6 +191,8 @@ class _Drawer:
                 inner = ["step", *["call", "call", "wait", "sleep"] * (depth < 2)]
                 item |= {"items": [self.item(chance.choice(inner), f"{place}.0", depth)]}
                 item |= maybe(1, timeout=[1, 2])
+                if item["items"][0]["do"] == "step":
+                    item["items"][0] |= maybe(0.5, failures=[1, 2], catch=[0], retries=[3], backoff=[1, 3])
                 if (first := item["items"][0]).get("unnamed") and chance.random() < 0.6:
                     plans = [self.plan(depth + 1, f"{place}.1.{n}.") for n in range(len(first["plans"]))]
                     item["items"].append(first | {"name": f"call{place}.1", "plans": plans})

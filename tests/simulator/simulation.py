@@ -153,7 +153,8 @@ class Simulation:
         # A run in a limit's line that a failing server or store has not called looks by itself, after minutes.
         may_miss_calls = history.had(*lateness.DELAYING_FAULTS, *lateness.CLOCK_FAULTS)
         stuck_s = STUCK_S + may_miss_calls * limits.LINE_LOOKS_AFTER_MS / 1_000
-        while live := await self._live_runs():
+        # An undoing is created a moment after its run has ended.
+        while live := await self._live_runs() or await self._live_runs(after_s=0.5):
             active_at = max((note.t for note in history.notes["start"][-1:]), default=began)
             if now() > max(began, active_at) + stuck_s or now() > began + ENDING_MAX_S:
                 for info in live:
@@ -165,8 +166,9 @@ class Simulation:
             await self._cancel_endless(live)
             await pause(3)
 
-    async def _live_runs(self) -> list[Any]:
+    async def _live_runs(self, after_s: float = 0) -> list[Any]:
         """List the runs that have to end. Parts of a workflow that was never begun expire in an hour."""
+        await pause(after_s)
         return [
             info
             for info in await list_runs(self.cluster.backend)

@@ -221,9 +221,7 @@ class Interpreter:
 
     async def do_again(self, item: Item) -> Any:
         """Give a step, wait or call a time limit, beside a step that outlasts it. If late, begin it or another."""
-        inner, *others = (
-            {key: each[key] for key in each if key not in ("undo", "retries")} for each in _cut(item)
-        )
+        inner, *others = ({key: each[key] for key in each if key != "undo"} for each in _cut(item))
         if self.is_plain:
             return await self.do(inner)
         beside = {"do": "step", "name": f"{item['name']}.beside", "seconds": item["timeout"] + 1}
@@ -382,7 +380,7 @@ class Interpreter:
                     return await _result(ctx.race(tasks, plan=plans[0]))
                 case "workflow":
                     flow = app(self.version).workflow("workflow")
-                    parts = [flow.add(task.using(name=f"part{n}"), plan=each) for n, each in enumerate(plans)]
+                    parts = [flow.add(task, plan=each) for each in plans]
                     plan = [_give("input", [part.result for part in parts])]
                     last = flow.add(app(self.version).tasks["simple"].using(name="last"), plan=plan)
                     return await _result(ctx.call(last))
