@@ -16,6 +16,8 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from flowfabric.contract.command import _checks_of
+from flowfabric.contract.operations import OPERATIONS
 from tests.simulator import machine, planting, scenarios
 from tests.simulator.shrinking import shrink
 from tests.simulator.simulation import Case, Report, simulate
@@ -52,6 +54,8 @@ def main() -> int:
     _order_sets()
     if options.plant and (problem := planting.problem_of(options.plant)):
         raise SystemExit(f"{options.plant} cannot be planted: {problem}")
+    for operation in OPERATIONS.values():  # else each simulation would write the checks of commands anew
+        _checks_of(operation.command)
     gc.disable()  # a dead process must not clean up
     if options.planted is not None:
         return find_planted(options.planted or list(planting.FAULTS))

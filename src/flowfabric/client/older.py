@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from flowfabric.contract.backend import DISPENSABLE, Capabilities
+from flowfabric.contract.command import fields_of
 from flowfabric.contract.errors import FlowFabricError, MethodNotAllowed, RouteNotFound
 from flowfabric.contract.execution import ExecutionCreateMany
 from flowfabric.contract.flow import FlowCall, FlowCreate
@@ -59,13 +60,14 @@ def explain_older(error: FlowFabricError, what: str, url: str) -> FlowFabricErro
 
 def without_unknown(command: msgspec.Struct, capabilities: Capabilities) -> msgspec.Struct:
     """Leave out what the server would refuse and can do without."""
-    names = [
-        name.rpartition(".")[2]
-        for name in _dispensable_fields_of(command)
-        if name not in capabilities.accepts
-    ]
-    changed = {field.name: field.default for field in msgspec.structs.fields(command) if field.name in names}
+    unknown = set(wants(command)).difference(capabilities.accepts)
+    if not unknown:
+        return command
+    kind = type(command)
+    changed = {
+        each.name: each.default for each in fields_of(kind) if f"{kind.__name__}.{each.name}" in unknown
+    }
     where = _PARTS.get(type(command))
     if where is not None:
         changed[where] = tuple(without_unknown(part, capabilities) for part in getattr(command, where))
-    return msgspec.structs.replace(command, **changed) if changed else command
+    return msgspec.structs.replace(command, **changed)

@@ -17,6 +17,7 @@ import msgspec
 
 from flowfabric.contract import ids
 from flowfabric.contract.audit import LOGIN, AuditEntry
+from flowfabric.contract.command import fields_of
 from flowfabric.contract.errors import FlowFabricError, Forbidden
 from flowfabric.contract.manifest import Kind, Operation, Scope
 from flowfabric.contract.payloads import Payload
@@ -178,7 +179,7 @@ def _entry(request: Request, **fields: Any) -> AuditEntry:
 def _about(command: Any) -> dict[str, str]:
     """Return what a command says, but for payloads and secrets, and what it leaves as it is."""
     found: dict[str, str] = {}
-    for field in msgspec.structs.fields(command):
+    for field in fields_of(type(command)):
         value: Any = getattr(command, field.name)
         if field.name in _SECRET:
             value = "<hidden>"
