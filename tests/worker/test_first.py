@@ -118,6 +118,25 @@ async def test_every_kind_can_beat_a_step_that_runs(ff: Lab, winner: str) -> Non
     assert called == {"step": 1, "elsewhere": 1}
 
 
+async def test_timers_beside_a_choice_keep_their_numbers(ff: Lab) -> None:
+    """They are counted by function, so branches have to begin in the same order at each start."""
+
+    async def body(ctx: Context) -> Any:
+        ended = []
+
+        async def nap(seconds: float) -> None:
+            await asyncio.sleep(seconds)  # sleeps: by virtual time
+            ended.append(seconds)
+
+        async def aside() -> None:
+            await asyncio.gather(ctx.step("busy", asyncio.sleep, 9), nap(5))
+
+        await asyncio.gather(ctx.first("race", short=nap(1), long=nap(3)), aside())
+        return ended
+
+    assert await outcome(await start(ff, body)) == [1, 5]
+
+
 async def test_the_stored_choice_outweighs_the_clock(ff: Lab) -> None:
     """The winner is far slower at later starts, outside of steps. The loser still begins nothing."""
 
