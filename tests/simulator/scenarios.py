@@ -183,7 +183,10 @@ class _Drawer:
                 item |= maybe(0.2, retries=[3], backoff=[1, 3], timeout=[None, 2])
             case "gather" | "first" | "within" | "group" | "series" | "as_completed" | "collect" | "finally":
                 inner = ["step"] * 5 + ["idle"] + ["wait", "call", "sleep", "callback", "spend"] * (depth < 2)
-                inner += ["series", "series", "gather", "first", "within"] * (depth == 0 and "." not in place)
+                together = (
+                    "collect" if do == "collect" else "gather"
+                )  # a caught `gather` leaves a step behind
+                inner += ["series", "series", together, "first", "within"] * (depth == 0 and "." not in place)
                 item["items"] = [self.item(chance.choice(inner), f"{place}.{n}", depth) for n in range(2)]
                 item |= maybe(do in ("first", "within"), timeout=[1, 2, 3])
                 item |= maybe(0.5 * (do == "collect"), in_turn=[1])
