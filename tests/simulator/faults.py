@@ -112,7 +112,7 @@ async def freeze_server(cluster: Cluster, chance: random.Random, seconds: float)
 
 
 async def lossy_network(cluster: Cluster, chance: random.Random, seconds: float) -> None:
-    requests, answers = chance.choice([(0.02, 0.1), (0.1, 0.2), (0.0, 0.05)])
+    requests, answers = chance.choice([(0.02, 0.1), (0.1, 0.2), (0.0, 0.05), (0.0, 0.5)])
     await _set_for(seconds, cluster.network, lost_requests=requests, lost_answers=answers)
 
 

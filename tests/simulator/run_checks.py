@@ -89,6 +89,10 @@ def check_step_counts(outcome: Outcome, history: History) -> None:
                 history.violate("a stored name is sent as a new one", command, run)
 
 
+WITHOUT_TIMERS = ("step", "wait", "call", "inbox", "spend", "first", "input", "mark")
+"""Items whose values follow from no timer of asyncio."""
+
+
 def check_values(outcome: Outcome, history: History) -> None:
     """A task gets the same values at each start."""
     latest: dict[tuple[str, str, int], Any] = {}
@@ -101,7 +105,7 @@ def check_values(outcome: Outcome, history: History) -> None:
         # A failure is final only once the task has gone on; else the next attempt tries again, as after a delay.
         is_again = was.attempt != note.attempt or (was.run, was.start) in delayed
         is_open = "failed" in str(was.value) and is_again
-        if was.value != note.value and was.name.startswith(("race", "within")):
+        if was.value != note.value and not was.name.startswith(WITHOUT_TIMERS):
             is_open = is_open or not _has_gone_on(history, was)
         if was.value != note.value and not is_open and outcome.is_one_story(note.run):
             history.violate(f"a value changes: {note.name.rstrip('m0123456789.')}", (was, note), note.run)

@@ -25,6 +25,8 @@ ITEMS = {
     **{"as_completed": 1, "idle": 1, "again": 2, "collect": 1, "finally": 1},
 }
 FREQUENT = {"cancel": 5, "rerun": 5, "signal": 6, "deadline": 3, "unblock": 2, "revoke": 2, "resume_queue": 2}
+EXPOSED = {"deploy": [*RENAMED], "lossy_network": ["paid"]}
+"""Tasks that a scenario with such a fault has more of."""
 MOMENTS = ("start", "start", "end", "end", "end", "did", "begin", "returns", "got", "undoing")
 """Notes of a task that an operator's action may follow."""
 
@@ -35,8 +37,9 @@ def draw(seed: str) -> list[Event]:
     items, operations = _some(chance, ITEMS, 0.7), _some(chance, ON_RUNS, 0.6)
     namespaces = ["default"] * 2 + ["other"] * (chance.random() < 0.3)
     faults = _faults(random.Random(f"{seed}/faults"))
-    if any(each["fault"] == "deploy" for each in faults):
-        kinds += [*RENAMED] * (1 + len(kinds) // 2)
+    for fault, exposed in EXPOSED.items():
+        if any(each["fault"] == fault for each in faults):
+            kinds += exposed * (1 + len(kinds) // 2)
     events: list[Event] = []
     for number in range(SUBMISSIONS):
         drawer = _Drawer(random.Random(f"{seed}/run/{number}"), kinds, items)
@@ -170,7 +173,12 @@ class _Drawer:
         names = [name for name in self.items if name != "call" or depth < 2] or ["step"]
         count = self.chance.randint(1, 4 if depth == 0 else 2)
         chosen = self.chance.choices(names, [ITEMS[name] for name in names], k=count)
-        return [self.item(do, f"{prefix}{index}", depth) for index, do in enumerate(chosen)]
+        items = [self.item(do, f"{prefix}{index}", depth) for index, do in enumerate(chosen)]
+        if self.chance.random() < 0.5 and any(
+            "items" in each for each in items
+        ):  # their choices are replayed
+            items.append({"do": "sleep", "name": f"sleep{prefix}{count}", "seconds": 1})
+        return items
 
     def item(self, do: str, place: str, depth: int) -> Item:
         chance, maybe = self.chance, self.maybe
@@ -227,5 +235,8 @@ class _Drawer:
                 count = chance.randint(1, 3) if item["how"] in ("map", "workflow") else 1
                 item["kinds"] = chance.choices(self.kinds, k=2 if item["how"] == "race" else 1)
                 item["plans"] = [self.plan(depth + 1, f"{place}.{n}.") for n in range(count)]
-                item |= maybe(0.5 * (item["how"] != "submit"), unnamed=[1])
+                is_renamed = item["kinds"][0] in RENAMED
+                item |= maybe((0.9 if is_renamed else 0.5) * (item["how"] != "submit"), unnamed=[1])
+                if is_renamed:  # so that a deploy finds it under way
+                    item["plans"][0].append({"do": "sleep", "name": f"sleep{place}.last", "seconds": 8})
         return item
