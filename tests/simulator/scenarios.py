@@ -70,6 +70,10 @@ def draw(seed: str) -> list[Event]:
     return events
 
 
+def _names_in(items: list[Item]) -> list[str]:
+    return [name for each in items for name in (each["name"], *_names_in(each.get("items", [])))]
+
+
 def _some(chance: random.Random, names: Iterable[str], share: float) -> list[str]:
     return [name for name in names if chance.random() < share] or [chance.choice(list(names))]
 
@@ -124,6 +128,8 @@ class _Drawer:
         }
         if event["kind"] == "paid":
             event["plan"].insert(0, self.item("spend", "", 0))
+        if event["kind"] == "trimmed":
+            event["plan"].insert(0, self.item("stream", "", 0))
         if chance.random() < 0.15:
             plans = [self.plan(1, f"m{member}.") for member in range(3)]
             join = chance.choice(["all", "first", "quorum", "outcomes", "chain"])
@@ -139,7 +145,9 @@ class _Drawer:
     def actions(self, submission: Event, names: list[str]) -> list[Event]:
         chance, events = self.chance, []
         steps = [item["name"] for item in submission["plan"]]
-        waits = [name for name in steps if name.startswith(("wait", "inbox"))] or ["unheard"]
+        waits = [name for name in _names_in(submission["plan"]) if name.startswith(("wait", "inbox"))] or [
+            "unheard"
+        ]
         for _ in range(chance.randint(0, 4)):
             operations = [
                 _operation(chance, names) | {"step": chance.choice(steps), "wait": chance.choice(waits)}
@@ -190,7 +198,8 @@ class _Drawer:
                 item |= maybe(0.15, failures=[1, 2], catch=[0, 1])
                 item |= maybe(0.2, retries=[3], backoff=[1, 3], timeout=[None, 2])
             case "gather" | "first" | "within" | "group" | "series" | "as_completed" | "collect" | "finally":
-                inner = ["step"] * 5 + ["idle"] + ["wait", "call", "sleep", "callback", "spend"] * (depth < 2)
+                inner = ["step"] * 7 + ["idle", "stream", "progress"]
+                inner += ["wait", "call", "sleep", "callback", "spend", "inbox"] * (depth < 2)
                 together = (
                     "collect" if do == "collect" else "gather"
                 )  # a caught `gather` leaves a step behind

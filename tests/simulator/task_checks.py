@@ -8,6 +8,7 @@ from itertools import pairwise
 from typing import Any
 
 from flowfabric import PermanentError, StepFailed
+from flowfabric.contract.conditions import keys_of
 from flowfabric.contract.errors import Refused, Unavailable
 from flowfabric.contract.relations import UNDOES_TAG
 from tests.simulator.clients import BY_OPERATOR
@@ -132,6 +133,14 @@ def check_timeouts(outcome: Outcome, history: History) -> None:
             history.violate("a wait times out early", (wait, note), note.run)
         elif len(answers) > values.index("late"):
             history.violate("a wait times out despite its answer", (wait, note, answers), note.run)
+
+
+def check_suspensions(outcome: Outcome, history: History) -> None:
+    """A suspended task waits for each of its open waits, unless a budget has stopped it."""
+    for note in history.notes["suspends"]:
+        keys = keys_of(note.condition)
+        if note.name not in keys and not any(key.startswith("budget") for key in keys):
+            history.violate("a suspension leaves out a wait", note, note.run)
 
 
 def check_output(outcome: Outcome, history: History) -> None:

@@ -154,7 +154,14 @@ class Interpreter:
             self.note("end")
 
     async def do(self, item: Item) -> Any:
-        return await getattr(self, f"do_{item['do']}")(item)
+        was_pausing = self.ctx._run.pause is not None
+        try:
+            return await getattr(self, f"do_{item['do']}")(item)
+        except BaseException:
+            pause = self.ctx._run.pause
+            if item["do"] in ("wait", "inbox", "callback") and pause and pause.suspend and not was_pausing:
+                self.note("suspends", name=item["name"], condition=pause.suspend.condition)
+            raise
 
     def _start(self, item: Item) -> asyncio.Task[Any]:
         """Start a branch whose error may go unread."""

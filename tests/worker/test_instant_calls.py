@@ -110,3 +110,54 @@ async def reports_until_done(ctx: Context) -> str:
 async def test_calls_without_a_pause_starve_no_step(ff: Lab) -> None:
     """The step gets its turn between two of them, when it is new and when it is stored."""
     assert await (await ff.submit(reports_until_done)).result() == "done"
+
+
+def slow_down_signals(ff: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    answer = ff.backend.signal.list
+
+    async def slowly(command: Any) -> Any:
+        await asyncio.sleep(2)  # sleeps: by virtual time
+        return await answer(command)
+
+    monkeypatch.setattr(ff.backend.signal, "list", slowly)
+
+
+@app.task
+async def listens(ctx: Context, timeout_s: float | None) -> str:
+    waits = [ctx.inbox("user").get(timeout=timeout_s), ctx.wait_for_signal("stop")]
+    done, others = await asyncio.wait(map(asyncio.create_task, waits), return_when=asyncio.FIRST_COMPLETED)
+    others.pop().cancel()
+    return done.pop().result().value
+
+
+@pytest.mark.parametrize("timeout_s", [None, 600])
+async def test_a_message_wakes_a_task_that_has_another_wait(
+    ff: Lab, monkeypatch: pytest.MonkeyPatch, timeout_s: float | None
+) -> None:
+    """The other wait is ready while the inbox is still being read."""
+    slow_down_signals(ff, monkeypatch)
+    run = await ff.submit(listens, timeout_s)
+    await ff.advance(seconds=10)
+    await run.signal("user", "hello")
+    await ff.advance(seconds=10)
+    assert (await run.state).value == "completed"
+    assert await run.result() == "hello"
+
+
+@app.task
+async def gives_up_listening(ctx: Context, limit_s: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(limit_s):
+            await ctx.inbox("user").get()
+    await ctx.sleep("later", "1h")
+
+
+@pytest.mark.parametrize("limit_s", [1, 3])
+async def test_a_read_that_is_cut_off_does_not_count_as_running(
+    ff: Lab, monkeypatch: pytest.MonkeyPatch, limit_s: float
+) -> None:
+    """Else the task would keep its lease and slot in all later waits, and never hear of their ends."""
+    slow_down_signals(ff, monkeypatch)
+    run = await ff.submit(gives_up_listening, limit_s)
+    await ff.advance(seconds=10)
+    assert (await run.state).value == "suspended"

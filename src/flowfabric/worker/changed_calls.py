@@ -88,7 +88,7 @@ async def find_change(steps: Steps, members: Sequence[FlowMember], child_id: Exe
     found = [
         await _compare(steps.run.reads, each, child_id) for each in namings(members, steps.calls.formerly)
     ]
-    if "" in found[1:]:
+    if "" in (found if len(members) == 1 else found[1:]):  # several may differ by their edges alone
         return ""
     return next((each for each in found if not each.startswith(_OTHER_WORK)), found[0]) or "other arguments"
 

@@ -23,11 +23,11 @@ from flowfabric.contract.relations import called_by, end_key
 from flowfabric.contract.step import NOTE, StepDone, StepInfo
 from flowfabric.worker.journal import StoredJournal, tried_name
 from flowfabric.worker.step_records import is_budget_question, name_came
+from flowfabric.worker.steps import Steps, instantly
 from flowfabric.worker.task_output import TaskLog
 
 if TYPE_CHECKING:
     from flowfabric.worker.attempt import Attempt
-    from flowfabric.worker.steps import Steps
 
 OnChangedSteps = Literal["ask", "run"]
 Names = str | Sequence[str]
@@ -75,7 +75,7 @@ async def known_name(steps: Steps, name: str, formerly: Sequence[str] = ()) -> s
         return name
     found = _name_in(steps, await steps.journal.read(), name, formerly)
     if found != name and steps.undos is not None:
-        await steps.undos.rename(name, found)
+        await instantly(steps.run, steps.undos.rename(name, found))
     return found
 
 
