@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import Counter
+from contextlib import suppress
 from typing import Any
 
 import pytest
 
-from flowfabric import App, Context, StepFailed
+from flowfabric import App, Context, StepFailed, distinct
 from flowfabric.contract.step import StepDone
 from flowfabric.worker.steps import steps_of
 
@@ -98,6 +99,26 @@ async def test_the_tries_of_a_step_go_on(ff, limit_s: float) -> None:
     """The limit cuts off the first try, or the pause after it."""
     await (await ff.submit(tries_again, limit_s)).result()
     assert ran == {"tries": 2, "['late', 42]": 2}
+
+
+@app.task
+async def asks_again(ctx: Context) -> None:
+    signers = distinct(1, people=["anna"], tell=lambda person, _: ran.update([person]))
+    busy = asyncio.create_task(ctx.step("meanwhile", asyncio.sleep, 20))
+    with suppress(TimeoutError):
+        async with asyncio.timeout(10):
+            await ctx.wait_for_signal("review", signers=signers)
+    await asyncio.gather(ctx.wait_for_signal("review", signers=signers), busy)
+
+
+async def test_an_approval_sends_its_links_once(ff, monkeypatch) -> None:
+    monkeypatch.setenv("FF_WAITPOINT_HMAC_SECRET", "s" * 32)
+    monkeypatch.setenv("FF_PUBLIC_URL", "https://flowfabric.example.com")
+    run = await ff.submit(asks_again)
+    await ff.advance(minutes=1)
+    await run.approve("review", by="anna")
+    await run.result()
+    assert ran == {"anna": 1}
 
 
 @app.task
