@@ -7,7 +7,11 @@ import sys
 
 from tests.simulator import loop
 
-FIXED = {"PYTHONHASHSEED": "0", "FF_WAITPOINT_HMAC_SECRET": "0123456789abcdef" * 4}
+FIXED = {
+    "PYTHONHASHSEED": "0",
+    "FF_PUBLIC_URL": "http://simulated.invalid",
+    "FF_WAITPOINT_HMAC_SECRET": "0123456789abcdef" * 4,
+}
 
 if not FIXED.items() <= os.environ.items():
     os.execve(sys.executable, [sys.executable, "-m", "tests.simulator", *sys.argv[1:]], os.environ | FIXED)

@@ -22,7 +22,7 @@ ITEMS = {
     **{"step": 6, "gather": 1, "race": 2, "first": 1, "sleep": 2, "wait": 2, "inbox": 1},
     **{"stream": 1, "spend": 1, "fail": 2, "anew": 1, "call": 5},
     **{"within": 1, "group": 1, "callback": 1, "delay": 1, "progress": 1, "back_off": 1},
-    **{"as_completed": 1, "idle": 1, "again": 2, "collect": 1, "finally": 1},
+    **{"as_completed": 1, "idle": 1, "again": 2, "collect": 1, "finally": 1, "nested": 1},
 }
 FREQUENT = {"cancel": 5, "rerun": 5, "signal": 6, "deadline": 3, "unblock": 2, "revoke": 2, "resume_queue": 2}
 EXPOSED = {"deploy": [*RENAMED], "lossy_network": ["paid"]}
@@ -198,7 +198,7 @@ class _Drawer:
                 item |= maybe(0.15, failures=[1, 2], catch=[0, 1])
                 item |= maybe(0.2, retries=[3], backoff=[1, 3], timeout=[None, 2])
             case "gather" | "first" | "within" | "group" | "series" | "as_completed" | "collect" | "finally":
-                inner = ["step"] * 7 + ["idle", "stream", "progress"]
+                inner = ["step"] * 9 + ["nested", "idle", "stream", "progress", "fail", "delay"]
                 inner += ["wait", "call", "sleep", "callback", "spend", "inbox"] * (depth < 2)
                 together = (
                     "collect" if do == "collect" else "gather"
@@ -207,8 +207,13 @@ class _Drawer:
                 item["items"] = [self.item(chance.choice(inner), f"{place}.{n}", depth) for n in range(2)]
                 item |= maybe(do in ("first", "within"), timeout=[1, 2, 3])
                 item |= maybe(0.5 * (do == "collect"), in_turn=[1])
+            case "nested":
+                inner = {"do": "step"} | maybe(1, seconds=[0, 1, 2])
+                item["items"] = [
+                    inner | {"name": f"step{place}.{n}"} | maybe(0.2, failures=[1]) for n in range(2)
+                ]
             case "again":
-                inner = ["step", *["call", "call", "wait", "sleep"] * (depth < 2)]
+                inner = ["step", *["call", "call", "wait", "sleep", "inbox"] * (depth < 2)]
                 item |= {"items": [self.item(chance.choice(inner), f"{place}.0", depth)]}
                 item |= maybe(1, timeout=[1, 2])
                 if item["items"][0]["do"] == "step":
@@ -230,7 +235,7 @@ class _Drawer:
             case "sleep" | "delay" | "back_off" | "idle":
                 item |= maybe(1, seconds=[1, 2, 3, 5])
             case "wait":
-                item |= maybe(0.3, signers=[2]) | maybe(0.6, timeout=[1, 2, 5, 10])
+                item |= maybe(0.3, signers=[2]) | maybe(0.5, links=[1]) | maybe(0.6, timeout=[1, 2, 5, 10])
             case "inbox":
                 item |= maybe(1, count=[1, 2, 3], timeout=[2, 5, 10])
             case "stream":

@@ -23,6 +23,7 @@ UNPINNING_FAULTS = ("freeze_worker", "cut_worker", "kill_server", "freeze_server
 NEVER = float("inf")
 STEP_ERRORS = {
     "ConnectionError",
+    "StepFailed",
     "TimeoutError",
     "BudgetExhausted",
     "TaskFailed",

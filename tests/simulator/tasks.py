@@ -144,7 +144,6 @@ class Interpreter:
             for index, item in enumerate(plan):
                 self.rest = plan[index + 1 :]
                 values.append(await self.do(item))
-                self.note("got", name=item["name"], value=values[-1])
             self.note("returns", value=values)
             return values
         except Exception as error:
@@ -156,12 +155,15 @@ class Interpreter:
     async def do(self, item: Item) -> Any:
         was_pausing = self.ctx._run.pause is not None
         try:
-            return await getattr(self, f"do_{item['do']}")(item)
+            value = await getattr(self, f"do_{item['do']}")(item)
         except BaseException:
             pause = self.ctx._run.pause
             if item["do"] in ("wait", "inbox", "callback") and pause and pause.suspend and not was_pausing:
                 self.note("suspends", name=item["name"], condition=pause.suspend.condition)
             raise
+        if "may_be_cut" not in item:
+            self.note("got", name=item["name"], value=value)
+        return value
 
     def _start(self, item: Item) -> asyncio.Task[Any]:
         """Start a branch whose error may go unread."""
@@ -270,6 +272,16 @@ class Interpreter:
         finally:
             await self.do(cleanup)
 
+    async def do_nested(self, item: Item) -> Any:
+        """Do steps inside of a step."""
+
+        async def outer() -> list[Any]:
+            return await self.do_series(item)
+
+        return await _result(
+            self.ctx.step(item["name"], (lambda: _blocking(outer())) if self.is_plain else outer)
+        )
+
     async def do_idle(self, item: Item) -> None:
         await pause(item["seconds"])
 
@@ -351,11 +363,24 @@ class Interpreter:
         try:
             if "signers" not in item:
                 return (await _result(wait())).value
-            verdict = await _result(wait(about={"cents": 5}, signers=distinct(item["signers"])))
+            signers = distinct(item["signers"], **self._links(item))
+            verdict = await _result(wait(about={"cents": 5}, signers=signers))
         except SignalTimeout:
             return "late"
         self.note("verdict", approved=verdict.approved, signers=set(verdict.sources), needed=item["signers"])
         return [verdict.approved, sorted(verdict.sources)]
+
+    def _links(self, item: Item) -> dict[str, Any]:
+        """Return the options of an approval that sends links to people. Sending is a step that takes a second."""
+
+        async def tell(person: str, _: str) -> None:
+            name = f"{item['name']}: tell {person}"
+            await effect(
+                self.ctx.execution_id, item | {"name": name, "seconds": 1}, self.about["epoch"], [name]
+            )
+
+        send = (lambda *args: _blocking(tell(*args))) if self.is_plain else tell
+        return {"people": ["xenia", "yann"], "tell": send} if "links" in item else {}
 
     async def do_inbox(self, item: Item) -> Any:
         inbox, messages = self.ctx.inbox(item["name"]), []
