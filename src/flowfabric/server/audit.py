@@ -176,7 +176,7 @@ def _entry(request: Request, **fields: Any) -> AuditEntry:
     )
 
 
-def _about(command: Any) -> dict[str, str]:
+def _about(command: msgspec.Struct) -> dict[str, str]:
     """Return what a command says, but for payloads and secrets, and what it leaves as it is."""
     found: dict[str, str] = {}
     for field in fields_of(type(command)):
