@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from flowfabric.contract import limits
 from flowfabric.contract.documents import DocumentKind
 from flowfabric.contract.errors import LeaseRevoked
 from flowfabric.contract.flow import FlowCall, FlowCalled
@@ -64,6 +65,9 @@ def call(view: View, command: FlowCall, child_id: ExecutionId, parts: Sequence[P
     child.relate(
         name=command.name, wakes=waitpoint, outlives=command.outlives, asked=digest_of(command.members)
     )
+    if child.is_ended:  # it was abandoned, and its caller is rerun
+        settle(view, [child.id])
+        reopen(view, child, is_deep=is_flow(child))
     judge(view, child)
     return _settle_and_reply(view, command, waitpoint, child)
 
@@ -98,13 +102,14 @@ def recall(view: View, command: FlowCall, child_id: ExecutionId) -> FlowCalled |
     return child_id
 
 
-def abandon(view: View, caller_id: ExecutionId, part: Part) -> None:
-    """Cancel a new run whose caller has ended before it could begin."""
-    caller, child = view.get(caller_id), view.get(part.execution_id)
+def abandon(view: View, caller_id: ExecutionId, parts: Sequence[Part]) -> None:
+    """Cancel a new run whose caller has ended before it could begin. It is written whole, for a rerun of the caller."""
+    caller, child = view.get(caller_id), view.get(parts[0].execution_id)
     if child is None or child.relations.parent is not None or child.is_ended:
         return
     if caller is None or is_halted(caller):
-        write(view, (part,), None)
+        write(view, parts, None)
+        child.set(eligible_since_ms=limits.LET_IN_UNTIL_MS)  # still held, so it cannot be rerun alone
         cancel(view, child, reason="what had called it has ended")
         settle(view, [child.id])
 

@@ -18,6 +18,7 @@ from flowfabric.contract.errors import (
     ExecutionNotEligible,
     ExecutionNotTerminal,
     FenceRequired,
+    FlowAlreadyTerminal,
     InvalidBlockingReason,
     InvalidInput,
     MaxReplaysExhausted,
@@ -172,6 +173,12 @@ def replay(loaded: Loaded, command: ExecutionReplay, now_ms: int) -> Decision[Ex
         )
     if record.state.lifecycle_phase is not LifecyclePhase.TERMINAL:
         return fencing.refuse(ExecutionNotTerminal(public_state=record.state.public_state.value))
+    if _was_never_released(loaded):
+        return fencing.refuse(
+            FlowAlreadyTerminal(
+                "it was made for a workflow, call or schedule that broke off before it could begin"
+            )
+        )
     again = rerun(loaded, now_ms, command.actor)
     if again is None or again.record is None:
         return fencing.refuse(MaxReplaysExhausted(replay_count=record.replay_count))
@@ -190,6 +197,15 @@ def replay(loaded: Loaded, command: ExecutionReplay, now_ms: int) -> Decision[Ex
         drop, put = found
         again = replace(again, drop=drop, put=put)
     return replace(again, reply=reply)
+
+
+def _was_never_released(loaded: Loaded) -> bool:
+    """Say whether a run has ended while it was held for its parent. Alone it would do work that nothing waits for."""
+    record = loaded.record
+    is_held = (
+        record.eligible_since_ms >= limits.LET_IN_UNTIL_MS and loaded.definition.deadline_at_ms is not None
+    )
+    return is_held and record.flow_id is None and record.started_at_ms is None
 
 
 @decides("execution.expire")

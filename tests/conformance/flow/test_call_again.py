@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 
 from flowfabric.backends.composed import calling as composed
-from flowfabric.contract.errors import Refused
-from flowfabric.contract.states import FailureClass
+from flowfabric.contract import limits
+from flowfabric.contract.errors import FlowAlreadyTerminal, Refused, Unavailable
+from flowfabric.contract.states import FailureClass, PublicState
 from tests.conformance.flow.building import member, run, states
 from tests.conformance.world import World, payload, policy
 
@@ -98,8 +99,10 @@ async def test_what_retention_has_removed_is_called_anew(world: World) -> None:
 async def test_nothing_is_left_of_a_call_whose_caller_ends(
     world: World, monkeypatch: pytest.MonkeyPatch, members: Any
 ) -> None:
-    """Whatever was created by then is cancelled with it."""
+    """Whatever was created by then is cancelled with it, and runs again only with it."""
     caller = await world.leased()
+    await world.flow.call(caller, name="before", members=(member("b"),))
+    await world.execution.complete(before := await world.claim_one())
     create = composed.create_held
 
     async def cancelled_meanwhile(*args: Any, **kwargs: Any) -> None:
@@ -110,7 +113,37 @@ async def test_nothing_is_left_of_a_call_whose_caller_ends(
     with pytest.raises(Refused):
         await world.flow.call(caller, name="c", members=members)
     found = await world.pages("execution.list", "executions")
-    assert {each.public_state.value for each in found} == {"cancelled"}
+    left = [each for each in found if each.execution_id not in (caller.execution_id, before.execution_id)]
+    assert {each.public_state.value for each in left} == {"cancelled"}
+    for each in left:
+        await world.refused(FlowAlreadyTerminal, world.execution.replay(each.execution_id))
+    monkeypatch.setattr(composed, "create_held", create)
+    await world.execution.replay(caller.execution_id)
+    called = await world.flow.call(await world.claim_one(), name="c", members=members)
+    assert not called.has_ended
+    assert len(await run(world)) == len(left)
+    assert (await world.execution.describe(called.child_id)).public_state.value == "completed"
+
+
+@pytest.mark.parametrize("members", [(member("c"),), MAPPED], ids=["one", "several"])
+async def test_a_call_that_broke_off_is_not_rerun_alone(
+    world: World, monkeypatch: pytest.MonkeyPatch, members: Any
+) -> None:
+    """Its runs expire, and a rerun of all expired runs must not start them without their caller and their inputs."""
+    caller = await world.leased()
+    create = composed.create_held
+
+    async def dies(*args: Any, **kwargs: Any) -> None:
+        await create(*args, **kwargs)
+        raise Unavailable("it was killed")
+
+    monkeypatch.setattr(composed, "create_held", dies)
+    with pytest.raises(Unavailable):
+        await world.flow.call(caller, name="c", members=members)
+    await world.execution.cancel(caller.execution_id, source="operator_override")
+    await world.advance(limits.FLOW_WRITTEN_WITHIN_MS)
+    changed = await world.execution.change_many(action="replay", states=(PublicState.EXPIRED,))
+    assert (changed.changed, set(changed.refused)) == (0, {"flow_already_terminal"})
 
 
 async def test_a_replay_that_is_repeated_changes_nothing(world: World) -> None:
