@@ -18,7 +18,8 @@ def kept_until_ms(view: View, subject: Subject, parent: Subject | None) -> int:
         return until_ms
     if not parent.is_ended:
         return limits.TIMESTAMP_MAX_MS
-    if is_flow(parent):
+    # A rerun reads in the undoing which steps to do again.
+    if is_flow(parent) or (subject.relations.undoes and parent.relations.was_undone):
         until_ms = max(until_ms, parent.record.retention_due_at_ms or 0)
     if _is_for_undoing(subject, parent):
         until_ms = max(until_ms, _to_undo_until_ms(view, subject, parent))

@@ -87,7 +87,7 @@ def begin(view: View, command: FlowCall, child_id: ExecutionId, parts: Sequence[
     child = view.the(child_id)
     adopt(view, ended, child)
     child.relate(name=command.name, undoes=True)
-    ended.relate(undo_at_ms=None, undoing=ended.relations.undoing + 1)
+    ended.relate(undo_at_ms=None, undoing=ended.relations.undoing + 1, was_undone=True)
     judge(view, child)
     settle(view, [child.id])
 

@@ -82,6 +82,25 @@ async def test_a_result_stays_for_the_undoing_of_its_caller(world: World, *, can
     await world.refused(ExecutionNotFound, world.execution.describe(called.child_id))
 
 
+async def test_an_undoing_stays_as_long_as_its_run(world: World) -> None:
+    """A rerun reads there which steps were undone. Without it, the rerun would go on with their results."""
+    caller = await world.leased()
+    await world.flow.call(caller, name="c", members=(member("c", policy=SHORT),))
+    called = await world.claim_one()
+    await world.flow.call(called, name="undo", members=(member("u", policy=SHORT),), undoes=True)
+    await world.execution.fail(called, failure_class=FailureClass.PERMANENT)
+    await world.advance(0)
+    undoing = await world.claim_one()
+    await world.execution.complete(undoing)
+    await world.advance(5_000)
+    await world.execution.describe(undoing.execution_id)
+    await world.execution.complete(caller)
+    for _ in range(2):
+        await world.advance(MONTH_MS)
+    for each in (called, undoing):
+        await world.refused(ExecutionNotFound, world.execution.describe(each.execution_id))
+
+
 async def test_a_workflow_that_nothing_undoes(world: World) -> None:
     """Nobody has called it: its members are kept no longer than they say, also when it fails."""
     flow = await flow_id(world)
