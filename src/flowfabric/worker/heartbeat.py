@@ -45,6 +45,7 @@ _LOG: Final = log.get_logger("flowfabric.worker")
 StoresFactory = Callable[[], Awaitable[Stores]]
 """Opens the stores for the renewal thread; called there, and what it returns is closed there."""
 
+NEWS_REPEATS: Final = 3
 TICK_MAX_S: Final = 1.0
 TICK_MIN_S: Final = 0.002
 TICKS_PER_LIFE: Final = 12
@@ -115,6 +116,8 @@ class LeaseKeeper:
         self._heart_beating = False
         self._news_at: float | None = None
         """From when on the registration is to be sent, which has changed."""
+        self._repeats = 0
+        """Heartbeats that send it once more: a failover may lose it, and the registry would keep the former one."""
         self._progress_at = self._now()
         self._pinged = False
         self._warned = False
@@ -142,7 +145,7 @@ class LeaseKeeper:
     def announce(self, registration: WorkerRegister) -> None:
         """Register the worker again, soon, with what has changed."""
         self._registration = registration
-        self._news_at = self._now()
+        self._news_at, self._repeats = self._now(), NEWS_REPEATS
 
     def hold(self, held: HeldLease) -> None:
         """Renew this lease from now on."""
@@ -337,6 +340,9 @@ class LeaseKeeper:
                     await stores.worker.register(registration)
                     if self._registration is registration:
                         self._news_at = None
+                elif self._repeats:
+                    await stores.worker.register(registration)
+                    self._repeats -= 1
                 else:
                     await self._send_heartbeat(stores, registration)
             self._beat_at = self._now()
