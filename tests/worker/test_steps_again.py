@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from flowfabric import App, Context, StepFailed, distinct
+from flowfabric import App, Context, StepFailed, TaskFailed, distinct
 from flowfabric.contract.step import StepDone
 from flowfabric.worker.steps import steps_of
 
@@ -169,6 +169,22 @@ async def test_a_step_after_a_failure_is_no_former_name(
     assert "say sorry" not in caplog.text
 
 
+@app.task(retries=1)
+async def cleans_up(ctx: Context) -> None:
+    try:
+        if not ctx.attempt:
+            raise ConnectionError
+        await ctx.step("pay", succeeds)
+        await ctx.sleep("later", 100)
+    finally:
+        await ctx.step("clean up", lambda: None)
+
+
+async def test_a_cleanup_after_an_error_outside_of_steps_is_no_former_name(ff, caplog) -> None:
+    await (await ff.submit(cleans_up)).result()
+    assert "formerly" not in caplog.text
+
+
 @app.task(retries=2)
 async def renames(ctx: Context) -> None:
     if ctx.attempt == 0:
@@ -201,3 +217,20 @@ async def test_a_name_that_may_be_stored_goes_without_the_number_of_steps(ff) ->
     ff.backend.step.store = note
     await (await ff.submit(stores_twice)).result()
     assert numbers == [None, 1, None]
+
+
+@app.task
+async def pauses_and_fails(ctx: Context) -> None:
+    async def fail() -> None:
+        raise ConnectionError
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(ctx.delay(5))
+        group.create_task(fail())
+
+
+async def test_a_pause_beside_a_failure_is_no_crash(ff) -> None:
+    with pytest.raises(TaskFailed) as failed:
+        await (await ff.submit(pauses_and_fails)).result()
+    assert failed.value.category == "handler_error"
+    assert "Paused" not in failed.value.message

@@ -22,7 +22,7 @@ from flowfabric.contract.payloads import Payload
 from flowfabric.contract.relations import called_by, end_key
 from flowfabric.contract.step import NOTE, StepDone, StepInfo
 from flowfabric.worker.journal import StoredJournal, tried_name
-from flowfabric.worker.step_records import is_budget_question, name_came
+from flowfabric.worker.step_records import is_budget_question, name_came, name_inside
 from flowfabric.worker.steps import Steps, instantly
 from flowfabric.worker.task_output import TaskLog
 
@@ -135,7 +135,8 @@ def left_of(steps: Steps, *, are_waits: bool = False) -> list[str]:
         step, base = kept.steps.get(name), tried_name(name)
         if step is None or not _is_handlers(step) or steps.was_requested(base) or name in steps.decided:
             continue
-        if (name in kept.waitpoints) is are_waits and name not in kept.after_failures:
+        is_optional = name in kept.after_failures or name_inside(name) in kept.steps
+        if (name in kept.waitpoints) is are_waits and not is_optional:
             found[base] = name  # of several tries the last one
     return sorted(found.values(), key=lambda name: kept.steps[name].number)
 

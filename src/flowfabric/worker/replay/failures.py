@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, Final
@@ -52,6 +53,7 @@ class Failures:
         self._saving: asyncio.Future[None] | None = None
         """Done when the last one is stored."""
         self._open: list[_OpenFailure] = []
+        self._cleanups: list[str] = []
         self._going_on: asyncio.Task[Any] | None = None
         """The task that got a result in this round of the event loop."""
         self.together: dict[str, list[str]] = {}
@@ -78,8 +80,10 @@ class Failures:
         if self._going_on is task:
             self._going_on = None
 
-    def answer(self) -> None:
+    def answer(self, name: str) -> None:
         """Note that the current task begins a step or wait. That answers each failure that the task can know of."""
+        if sys.exception() is not None:
+            self._cleanups.append(name)
         if self._open:
             known = _KNOWN.get()
             self._open = [
@@ -127,8 +131,8 @@ class Failures:
         names += _names_behind(error, self._sequencer)
         again = {part for name in names for part in self.together.get(name, (name,))}
         again -= {each.name for each in self._unsaved}
-        if again:
-            await self._journal.forget_failures(sorted(again))
+        if again or self._cleanups:
+            await self._journal.forget_failures(again, self._cleanups)
 
 
 def is_retrieved(task: asyncio.Task[Any] | None) -> bool:

@@ -11,6 +11,7 @@ from bisect import bisect_right
 from collections import Counter, OrderedDict, deque
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from itertools import count, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from weakref import WeakSet
@@ -43,6 +44,7 @@ NEW: Final[Turn] = (2,)
 LAST: Final[Turn] = (3,)
 """Comes when every branch of the handler blocks."""
 Value = TypeVar("Value")
+_IS_INSTANT: Final = ContextVar("flowfabric_is_instant", default=False)
 _Write = tuple[StepDone | None, "asyncio.Future[None]"]
 
 
@@ -210,6 +212,8 @@ class Sequencer:
 
         Concurrent calls return together and in order once the handler blocks, also at a start where they need no time.
         """
+        if _IS_INSTANT.get():  # a part of another one, which would wait for it
+            return await call
         self._is_sequential = self._is_sequential and asyncio.current_task() is self._run.own_task
         released: asyncio.Future[None] = self._run.loop.create_future()
         if self._is_sequential:
@@ -217,12 +221,14 @@ class Sequencer:
         else:
             self._calls.append(released)
         self._busy += 1
+        _IS_INSTANT.set(True)
         try:
             value = await call
         except BaseException:
             released.cancel()
             raise
         finally:
+            _IS_INSTANT.set(False)
             self._busy -= 1
             self._rounds = self._rounds_max
             self._wake()
