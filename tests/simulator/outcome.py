@@ -94,10 +94,12 @@ class Outcome:
 
     def is_one_story(self, run: str) -> bool:
         """Whether all starts of a run have to agree."""
-        if run in self._restarted or self.was_rerun(run) or self.may_be_forgotten(run):
-            return False
+        return not (run in self._restarted or self.was_rerun(run)) and self.knows_its_steps(run)
+
+    def knows_its_steps(self, run: str) -> bool:
+        """Whether no failover has lost steps of a run, and it has not met old code, which lacks their new names."""
         versions = [note.version for note in self._history.notes["start"] if note.run == run]
-        return versions == sorted(versions)  # old code does not know the new names of steps
+        return versions == sorted(versions) and not self.may_be_forgotten(run)
 
     def lineage(self, run: str | None) -> Iterator[Run]:
         """Yield a run and those above it, as far as they are kept."""

@@ -64,7 +64,12 @@ def check_fences(outcome: Outcome, history: History) -> None:
 
 
 def check_steps(outcome: Outcome, history: History) -> None:
-    """A stored step does not run again under a live lease."""
+    """A stored step does not run again under a live lease, also in the rerun of a run that has not succeeded."""
+    begun_again: dict[str, float] = {}
+    for at, name, command in history.requests:
+        if name in ("execution.complete", "step.restart") or getattr(command, "from_step", None):
+            begun_again.setdefault(command.execution_id, at)
+    undone = {(note.run, note.name) for note in history.notes["undoing"]}
     stored_at: dict[tuple[str, str], float] = {}
     for call in history.called("step.store"):
         for step in call.command.steps if call.is_ok else ():
@@ -72,8 +77,27 @@ def check_steps(outcome: Outcome, history: History) -> None:
                 stored_at.setdefault((call.command.execution_id, step.name), call.ended)
     for note in history.notes["begin"]:
         is_stored = any(stored_at.get((note.run, name), note.t) < note.t for name in note.names)
-        if is_stored and outcome.is_one_story(note.run) and outcome.epoch_at(note.run, note.t) <= note.epoch:
-            history.violate("a stored step runs again", note, note.run)
+        if is_stored and outcome.epoch_at(note.run, note.t) <= note.epoch:
+            may_repeat = (note.run, note.name) in undone or begun_again.get(note.run, note.t) < note.t
+            if outcome.is_one_story(note.run) or (outcome.knows_its_steps(note.run) and not may_repeat):
+                history.violate("a stored step runs again", note, note.run)
+
+
+def check_reruns(outcome: Outcome, history: History) -> None:
+    """A rerun does not get the result of a step that was undone."""
+    undone = defaultdict(list)
+    for note in history.notes["undone"]:
+        undone[note.run, note.name].append(note.t)
+    past = {(note.run, note.start) for note in history.notes["start"] if note.is_past}
+    for note in history.notes["got"]:
+        times = [at for at in undone.get((note.run, note.name), ()) if at < note.t]
+        if times and (note.run, note.start) not in past and outcome.knows_its_steps(note.run):
+            begun = (
+                each for each in history.notes["begin"] if (each.run, each.name) == (note.run, note.name)
+            )
+            is_live = outcome.leased_at[note.run].get(note.epoch, 0) > times[0]
+            if is_live and note.value != "failed" and not any(each.t > times[0] for each in begun):
+                history.violate("a rerun gets an undone result", note, note.run)
 
 
 def check_step_counts(outcome: Outcome, history: History) -> None:

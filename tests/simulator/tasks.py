@@ -201,11 +201,11 @@ class Interpreter:
             await undo_effect(*args)
 
         function = blocking_undo_effect if self.is_plain else local if item.get("local") else undo_effect
-        self.note("promising", name=item["name"])
-        await _result(
-            self.ctx.undo(item["name"], function, self.ctx.execution_id, item["name"], item["seconds"])
-        )
-        self.note("promised", name=item["name"])
+        name = item["name"]
+        own, renamed = (name, {}) if self.version == 1 else (f"{name}-renamed", {"formerly": name})
+        self.note("promising", name=name)
+        await _result(self.ctx.undo(own, function, self.ctx.execution_id, name, item["seconds"], **renamed))
+        self.note("promised", name=name)
 
     async def do_gather(self, item: Item) -> Any:
         """Return all results, and the order in which the steps among them ended."""
