@@ -5,6 +5,7 @@ No test depends on a certain history: when the product's timing changes, a seed 
 
 from __future__ import annotations
 
+import itertools
 import json
 import subprocess
 import sys
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.simulator.scenarios import draw
 from tests.simulator.shrinking import shrink
 
 ROOT = Path(__file__).parents[2]
@@ -36,11 +38,20 @@ def test_former_failures() -> None:
     assert simulate(*FAILURES).count(": ok") == len(FAILURES)
 
 
+def has_threads_and_children(seed: int) -> bool:
+    """Whether a scenario submits both kinds of tasks to a queue that stays open, and has a fault."""
+    events = draw(str(seed))
+    kinds = {each["kind"] for each in events if each["act"] == "submit"}
+    has_fault = any(each["act"] == "fault" for each in events)
+    return {"threaded", "isolated"} <= kinds and has_fault and "_queue" not in json.dumps(events)
+
+
 def test_a_seed_has_one_history(tmp_path: Path) -> None:
     """It is the same byte for byte in another interpreter and after another seed, with threads and children."""
     alone, second = tmp_path / "alone", tmp_path / "second"
-    simulate("--seed", 292, "--history", alone)
-    simulate("--seed", 291, "--seeds", 2, "--history", second)
+    seed = next(each for each in itertools.count(2) if has_threads_and_children(each))
+    simulate("--seed", seed, "--history", alone)
+    simulate("--seed", seed - 1, "--seeds", 2, "--history", second)
     assert all(word in alone.read_text() for word in ("[fault]", "'kind': 'threaded'", "'kind': 'isolated'"))
     assert alone.read_bytes() == second.read_bytes()
 
