@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -57,6 +58,11 @@ def commands(block: Block) -> list[str]:
     return [line.removeprefix("$ ") for line in block.text.splitlines() if line.startswith("$ ")]
 
 
+@cache
+def help_of(*names: str) -> subprocess.CompletedProcess[str]:
+    return flowfabric(*names, "--help")
+
+
 def outside_readme() -> list[Block]:
     """Return the console blocks that are checked, not run."""
     return [block for block in blocks("console") if block.page.name != "README.md"]
@@ -71,9 +77,9 @@ def test_commands_exist(block: Block) -> None:
             continue
         assert words[0] == "flowfabric", command
         names = [word for word in words[1:4] if word.isalpha() and word.islower()]
-        while names and flowfabric(*names, "--help").returncode != 0:
+        while names and help_of(*names).returncode != 0:
             names.pop()
-        shown = flowfabric(*names, "--help").stdout
+        shown = help_of(*names).stdout
         assert names, command
         assert all(word in shown for word in words if word.startswith("--")), command
 

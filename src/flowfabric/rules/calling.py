@@ -12,11 +12,13 @@ from flowfabric.contract.flow import FlowCall, FlowCalled
 from flowfabric.contract.flow_graph import call_id, digest_of, member_id
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.relations import ACTIVE, RELATIONS_KEY, WAITING, decode, encode, end_key
+from flowfabric.contract.states import TerminalOutcome
 from flowfabric.rules import fencing
 from flowfabric.rules.decision import Loaded
 from flowfabric.rules.due_between import is_flow, is_halted
 from flowfabric.rules.flow import adopt, write
 from flowfabric.rules.planning import Part
+from flowfabric.rules.rerunning import rerun
 from flowfabric.rules.settling import cancel, judge, reopen, settle
 from flowfabric.rules.view import EarlyDecision, Subject, View
 
@@ -57,6 +59,8 @@ def calling(view: View, command: FlowCall) -> tuple[Subject, str]:
 def call(view: View, command: FlowCall, child_id: ExecutionId, parts: Sequence[Part]) -> FlowCalled:
     """Start the called run, once all of it is written but these parts."""
     caller, waitpoint = calling(view, command)
+    for part in parts:
+        _revive(view, view.get(part.execution_id))
     write(view, parts, None)
     child = view.the(child_id)
     if child.relations.parent is not None:
@@ -70,6 +74,15 @@ def call(view: View, command: FlowCall, child_id: ExecutionId, parts: Sequence[P
         reopen(view, child, is_deep=is_flow(child))
     judge(view, child)
     return _settle_and_reply(view, command, waitpoint, child)
+
+
+def _revive(view: View, held: Subject | None) -> None:
+    """Take up a run that has expired unwritten: the same call broke off over an hour ago."""
+    is_expired = held is not None and held.record.state.terminal_outcome is TerminalOutcome.EXPIRED
+    if held is not None and is_expired and not held.record.is_related:
+        again = rerun(held.loaded, view.now_ms, "flow", is_counted=False)
+        assert again is not None, "it is not counted"
+        held.take(again)
 
 
 def child_id_of(command: FlowCall, caller: Loaded) -> ExecutionId:

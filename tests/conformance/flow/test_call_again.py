@@ -126,11 +126,13 @@ async def test_nothing_is_left_of_a_call_whose_caller_ends(
 
 
 @pytest.mark.parametrize("members", [(member("c"),), MAPPED], ids=["one", "several"])
-async def test_a_call_that_broke_off_is_not_rerun_alone(
+async def test_a_call_that_broke_off_runs_only_for_its_caller(
     world: World, monkeypatch: pytest.MonkeyPatch, members: Any
 ) -> None:
     """Its runs expire, and a rerun of all expired runs must not start them without their caller and their inputs."""
     caller = await world.leased()
+    await world.flow.call(caller, name="before", members=(member("b"),))
+    await world.execution.complete(await world.claim_one())
     create = composed.create_held
 
     async def dies(*args: Any, **kwargs: Any) -> None:
@@ -144,6 +146,11 @@ async def test_a_call_that_broke_off_is_not_rerun_alone(
     await world.advance(limits.FLOW_WRITTEN_WITHIN_MS)
     changed = await world.execution.change_many(action="replay", states=(PublicState.EXPIRED,))
     assert (changed.changed, set(changed.refused)) == (0, {"flow_already_terminal"})
+    monkeypatch.setattr(composed, "create_held", create)
+    await world.execution.replay(caller.execution_id)
+    called = await world.flow.call(await world.claim_one(), name="c", members=members)
+    assert len(await run(world)) == sum(not each.is_flow for each in members)
+    assert (await world.execution.describe(called.child_id)).public_state is PublicState.COMPLETED
 
 
 async def test_a_replay_that_is_repeated_changes_nothing(world: World) -> None:
