@@ -15,12 +15,13 @@ from flowfabric.contract import limits
 from flowfabric.contract.errors import Corrupt, IdempotencyConflict
 from flowfabric.contract.execution import ExecutionDescribe, ExecutionReadContext, ExecutionReadResult
 from flowfabric.contract.relations import MERGED_TAG
-from flowfabric.contract.step import StepList, StepSumModels
+from flowfabric.contract.step import FORGOTTEN, StepList, StepSumModels
 from flowfabric.payloads.codec import PayloadCodec
 from flowfabric.payloads.keys import Keys, new_key
 from flowfabric.payloads.settings import payload_codec
 from flowfabric.payloads.stores import behind
 from tests.payloads.conftest import working, write_keys as write
+from tests.worker.rig import until
 
 SECRET = "Erna Muster, 4 Rue du Lac"
 app = App("encrypted")
@@ -56,6 +57,19 @@ async def failing(name: str) -> int:
     if name:
         raise ValueError(f"nobody called {name}")
     return 1
+
+
+undone: list[str] = []
+
+
+@app.task(retries=0)
+async def refused(ctx: Context, name: str) -> None:
+    try:
+        await ctx.step("ask", failing.function, name)
+    except flowfabric.StepFailed as failed:
+        message = failed.message
+        await ctx.undo("ask", lambda: undone.append(message))
+        raise
 
 
 async def has_a_word(folder: Path) -> list[str]:
@@ -102,6 +116,19 @@ async def test_no_store_has_a_word(store: str, keys: Path, tmp_path: Path) -> No
         (attempt,) = await run.attempts()
         assert attempt.failure is not None and SECRET in (attempt.failure.traceback or "")
     assert await has_a_word(tmp_path) == []
+
+
+async def test_failures_that_are_kept_for_an_undoing(keys: Path, tmp_path: Path) -> None:
+    """They are no note of the worker, as those are stored in clear."""
+    undone.clear()
+    async with working(f"sqlite:///{tmp_path / 'store.db'}", app, tmp_path) as ff:
+        run = await ff.submit(refused, SECRET)
+        await until(lambda: bool(undone))
+        stored = (await ff.stores.inner.step.list(StepList(execution_id=run.id))).steps
+        assert await run.steps() == []
+    assert undone == [f"ValueError: nobody called {SECRET}"]
+    (forgotten,) = (step for step in stored if step.name.startswith(FORGOTTEN))
+    assert b"outcome" not in forgotten.payload.data
 
 
 @pytest.mark.parametrize("merged_bytes_max", [limits.MERGED_BYTES_MAX, 300])

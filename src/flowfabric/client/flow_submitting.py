@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import uuid
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Generic
 
 import msgspec
@@ -53,7 +53,7 @@ class FlowPart(Submitted[ResultT_co]):
         name: str,
         task: Submittable[ResultT_co],
         policy: ExecutionPolicy | None = None,
-        tasks: Iterable[Submittable[Any]] = (),
+        tasks: Mapping[str, Submittable[Any]] | None = None,
     ) -> None:
         self.flow_kind: Final = flow_kind
         self.members: Final = members
@@ -64,8 +64,8 @@ class FlowPart(Submitted[ResultT_co]):
         """Decodes its result."""
         self.policy: Final = policy
         """That of the workflow, whose limits all of its parts have."""
-        self.tasks: Final = tasks
-        """The tasks of all members."""
+        self.tasks: Final = tasks or {}
+        """The tasks of all members, by their names."""
 
     def wanted(self) -> FlowPart[ResultT_co]:
         """Return itself."""
