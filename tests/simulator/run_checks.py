@@ -113,6 +113,7 @@ def check_step_counts(outcome: Outcome, history: History) -> None:
                 history.violate("a stored name is sent as a new one", command, run)
 
 
+NEVER = float("inf")
 WITHOUT_TIMERS = ("step", "wait", "call", "inbox", "spend", "first", "input", "mark")
 """Items whose values follow from no timer of asyncio."""
 
@@ -238,9 +239,11 @@ def _is_to_be_undone(outcome: Outcome, submitted: set[str], run_id: str | None) 
 def check_undoing(outcome: Outcome, history: History) -> None:
     """All that a failed run promised to undo is undone, the last first. Nothing of a successful run is."""
     names: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
+    first_at: dict[tuple[str, str, str], float] = {}
     for event in ("promising", "promised", "undone"):
         for note in history.notes[event]:
             if note.name not in names[note.run][event]:
+                first_at[note.run, event, note.name] = note.t
                 names[note.run][event].append(note.name)
     submitted = _submitted_by_tasks(history)
     # An operator who cancels many runs may hit one that undoes.
@@ -256,10 +259,11 @@ def check_undoing(outcome: Outcome, history: History) -> None:
             continue
         elif is_to_be_undone and not set(promised) <= set(undone) <= set(of_run["promising"]):
             history.violate("not all is undone", dict(of_run), run)
-        elif is_to_be_undone:
-            in_turn = [name for name in promised if "." not in name]  # others may have run side by side
-            if [name for name in undone if name in in_turn] != in_turn[::-1]:
-                history.violate("steps are undone in another order", dict(of_run), run)
+        elif is_to_be_undone and any(
+            first_at.get((run, "promised", sooner), NEVER) <= first_at[run, "promising", later]
+            for sooner, later in pairwise(undone)
+        ):
+            history.violate("steps are undone in another order", dict(of_run), run)
 
 
 def check_signals(outcome: Outcome, history: History) -> None:

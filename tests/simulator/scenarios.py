@@ -218,6 +218,8 @@ class _Drawer:
                 item |= maybe(1, timeout=[1, 2])
                 if item["items"][0]["do"] == "step":
                     item["items"][0] |= maybe(0.5, failures=[1, 2], catch=[0], retries=[3], backoff=[1, 3])
+                if item["items"][0]["do"] == "call" and item["timeout"] == 1:
+                    item["items"][0]["plans"][0] = []  # it has ended when it is made again
                 if (first := item["items"][0]).get("unnamed") and chance.random() < 0.6:
                     plans = [self.plan(depth + 1, f"{place}.1.{n}.") for n in range(len(first["plans"]))]
                     item["items"].append(first | {"name": f"call{place}.1", "plans": plans})
