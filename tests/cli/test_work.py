@@ -146,8 +146,8 @@ async def test_who_gives_up_on_a_server_is_told_how_to_go_on(
     upstream = urlsplit(running.url).port
     assert upstream is not None
     async with cutting(upstream) as proxy:
-        client = await sdk.connect(proxy.url, timeout_s=0.2)
-        run = await client.submit("sleep", seconds=2)
+        client = await sdk.connect(proxy.url, timeout_s=1)
+        run = await client.submit("sleep", seconds=4)
         waiting = asyncio.create_task(finish(Session(), client, run.id, None))
         following = asyncio.create_task(follow(Session(), client, run.id, None))
         await until(lambda: proxy.count("/result") > 1, "the first look to be over")

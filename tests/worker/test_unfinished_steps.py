@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections import Counter
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -124,3 +125,35 @@ async def test_steps_have_some_time_to_finish(rig: Rig, monkeypatch: pytest.Monk
     async with Worker(rig.stores, app):
         ended = await rig.run(never)
     assert ended.message == "OSError: no line"
+
+
+@app.task
+async def cancels(ctx: Context, rounds: int) -> str:
+    """Cancel a step so many rounds of the event loop after its function has returned, and begin it again."""
+    loop = asyncio.get_running_loop()
+
+    def count_down(left: int) -> None:
+        loop.call_soon(count_down, left - 1) if left else step.cancel()
+
+    def pay() -> str:
+        done["charge"] += 1
+        return "paid"
+
+    in_thread = ctx._run.in_thread
+
+    def watched(call: Any) -> Any:
+        running = in_thread(call)
+        running.add_done_callback(lambda _: count_down(rounds))
+        return running
+
+    with patch.object(type(ctx._run), "in_thread", lambda _, call: watched(call)):
+        step = asyncio.create_task(ctx.step("charge", pay))
+        await asyncio.wait((step,))
+    return await ctx.step("charge", pay) if step.cancelled() else step.result()
+
+
+@pytest.mark.parametrize("rounds", range(3))
+async def test_a_cancel_just_after_a_thread_has_ended(rig: Rig, rounds: int) -> None:
+    async with Worker(rig.stores, app):
+        assert (await rig.run(cancels, rounds=rounds)).result.data == b'"paid"'
+    assert done["charge"] == 1
