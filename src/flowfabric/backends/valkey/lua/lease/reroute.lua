@@ -9,7 +9,7 @@ local r = fields[1] and load(fields[1])
 if not r or r.lease_id ~= lease_id or S.ownership[r.vector] ~= 'leased' then
   return ok(0)
 end
-if not pcall(load_static, static) then
+if not read_static(static) then
   return malformed('static')
 end
 redis.call('HSET', execution, 'd', static, 'j', definition, 'u', string.format('%.0f', tonumber(fields[2] or '0') + 1))
