@@ -234,3 +234,17 @@ async def test_a_pause_beside_a_failure_is_no_crash(ff) -> None:
         await (await ff.submit(pauses_and_fails)).result()
     assert failed.value.category == "handler_error"
     assert "Paused" not in failed.value.message
+
+
+class Several(ExceptionGroup):
+    """A program's own kind of group."""
+
+
+@app.task
+async def fails_severally() -> None:
+    raise Several("two of them", [ConnectionError(), ValueError()])
+
+
+async def test_a_group_without_a_pause_keeps_its_type(ff) -> None:
+    with pytest.raises(TaskFailed, match="Several"):
+        await (await ff.submit(fails_severally)).result()
