@@ -7,9 +7,8 @@ from typing import Any
 
 from tests.simulator import tasks
 from tests.simulator.history import History
-from tests.simulator.outcome import Outcome
+from tests.simulator.outcome import NEVER, Outcome
 
-NEVER = float("inf")
 LEASES_IN_VAIN_MAX = 100
 
 

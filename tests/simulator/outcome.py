@@ -20,6 +20,8 @@ from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS
 from tests.simulator.loop import Loop
 
+NEVER = float("inf")
+
 
 @dataclass(frozen=True)
 class Run:

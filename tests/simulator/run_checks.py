@@ -13,7 +13,7 @@ from flowfabric.contract.states import TERMINAL_STATES
 from tests.simulator.clients import BY_OPERATOR
 from tests.simulator.history import History
 from tests.simulator.loop import now
-from tests.simulator.outcome import Outcome
+from tests.simulator.outcome import NEVER, Outcome
 from tests.simulator.store import RETENTION_MS
 from tests.simulator.tasks import OPTIONS
 
@@ -113,7 +113,6 @@ def check_step_counts(outcome: Outcome, history: History) -> None:
                 history.violate("a stored name is sent as a new one", command, run)
 
 
-NEVER = float("inf")
 WITHOUT_TIMERS = ("step", "wait", "call", "inbox", "spend", "first", "input", "mark")
 """Items whose values follow from no timer of asyncio."""
 

@@ -14,13 +14,12 @@ from flowfabric.contract.relations import UNDOES_TAG
 from tests.simulator.clients import BY_OPERATOR
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS
-from tests.simulator.outcome import Outcome
+from tests.simulator.outcome import NEVER, Outcome
 from tests.simulator.tasks import RENAMED
 
 HARMLESS_FAULTS = ("lost_wakeups", "wrong_worker_clock")
 UNPINNING_FAULTS = ("freeze_worker", "cut_worker", "kill_server", "freeze_server", "failover", *CLOCK_FAULTS)
 """A live worker may seem dead, or a server may stop between a lease and taking it back."""
-NEVER = float("inf")
 STEP_ERRORS = {
     "ConnectionError",
     "StepFailed",

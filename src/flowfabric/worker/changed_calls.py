@@ -68,7 +68,8 @@ def namings(
     yield members
     kinds = sorted({each.kind for each in members} & formerly.keys())
     for names in islice(product(*((kind, *formerly[kind]) for kind in kinds)), 1, NAMINGS_MAX):
-        yield [_rename(each, dict(zip(kinds, names, strict=True))) for each in members]
+        former: dict[str, str] = dict(zip(kinds, names, strict=True))
+        yield [_rename(each, former) for each in members]
 
 
 def _rename(member: FlowMember, kinds: Mapping[str, str]) -> FlowMember:
