@@ -324,8 +324,9 @@ async def test_a_signal_with_a_newer_key_waits_for_a_worker_that_has_it(
         inner: Any = ff.stores.inner  # pyright: ignore
         other = flowfabric.Client(behind(PayloadCodec(keys=Keys(newer)), inner))
         await other.run(run.id).signal("answer", "yes")
-        while "attempt_handed_back" not in caplog.text:  # noqa: ASYNC110
-            await asyncio.sleep(0.02)  # sleeps: a worker looks at it
+        # The log line comes before the worker writes the reason, and the delay after it.
+        while "attempt_handed_back" not in caplog.text or await run.state() != "delayed":  # noqa: ASYNC110
+            await asyncio.sleep(0.02)  # sleeps: a worker hands it back
         progress = (await inner.execution.describe(ExecutionDescribe(execution_id=run.id))).progress
         assert "the key 'two', which this program does not have" in str(progress), (
             "people without keys read why"

@@ -53,8 +53,9 @@ async def test_readers_that_take_turns_let_go(tmp_path: Path, monkeypatch: pytes
             await create_many(store, 64, b'"' + b"x" * 32_000 + b'"')
             now_s[0] += 0.1
             largest = max(largest, log.stat().st_size)
-        reader.close()
-        assert largest < 16 * MIB
+    # The writer's thread uses it until the store is closed, and closing a connection in use crashes Python.
+    reader.close()
+    assert largest < 16 * MIB
 
 
 async def test_a_long_reader_stops_creates_only(tmp_path: Path) -> None:

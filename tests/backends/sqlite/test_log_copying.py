@@ -106,7 +106,8 @@ async def test_readers_that_take_turns_do_not_keep_the_log(
         for _ in range(30):
             await create_many(store, 16, b'"' + b"x" * 64_000 + b'"')
             largest = max(largest, log.stat().st_size)
-        for reader in readers:
-            reader.close()
+    # The writer's thread uses them until the store is closed, and closing a connection in use crashes Python.
+    for reader in readers:
+        reader.close()
     # A batch of a mebibyte may still be taken when the log is nearly full.
     assert largest < 10 * MIB < path.stat().st_size
