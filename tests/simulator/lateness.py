@@ -13,6 +13,8 @@ from flowfabric.contract.execution import ExecutionDescribe, ExecutionList
 from flowfabric.contract.relations import UNDOES_TAG
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.versions import version_of
+from flowfabric.contract.worker import WorkerList
+from flowfabric.rules.version import RECOVERY_MS
 from tests.simulator.history import History
 from tests.simulator.loop import now, pause
 
@@ -56,7 +58,11 @@ async def watch_queues(cluster: Any) -> None:
         pairs = []
         for info in (await cluster.backend.execution.list(waiting)).executions:
             fitting = [each for each in claims if _fits(each.command, info)]
-            if fitting and await _is_free(cluster.backend, info.execution_id):
+            if (
+                fitting
+                and await _is_free(cluster.backend, info.execution_id)
+                and not await _awaits_silent_worker(cluster.backend, info)
+            ):
                 starts = History.current.counts[info.execution_id, "start"]
                 pairs += [(info.execution_id, starts, claim) for claim in fitting]
         for run, _, claim in pairs:
@@ -83,6 +89,16 @@ def _fits(claim: Any, info: Any) -> bool:
         and info.lane in claim.lanes
         and info.kind in claim.kinds
     )
+
+
+async def _awaits_silent_worker(backend: Any, info: Any) -> bool:
+    """Whether a run that has begun may wait for a silent worker's version, because all live workers are new."""
+    if not info.version:
+        return False
+    workers = (await backend.worker.list(WorkerList(namespace=info.namespace))).workers
+    latest_ms = max((each.last_heartbeat_at_ms for each in workers), default=0)
+    are_new = all(latest_ms - each.registered_at_ms < RECOVERY_MS for each in workers if each.alive)
+    return are_new and not all(each.alive for each in workers)
 
 
 async def _is_free(backend: Any, run: str) -> bool:
