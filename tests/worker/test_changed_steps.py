@@ -116,6 +116,28 @@ async def test_a_renamed_step_is_undone_once(rig: Rig, *, says_before: bool) -> 
     assert done == {"charge": 1, "back all": 1}
 
 
+def undoable_early(name: str, **how: Any) -> App:
+    """Make a version that says how its step is undone long before it."""
+    app = App("shop")
+
+    @app.task
+    async def refund(ctx: Context) -> None:
+        await ctx.undo(name, unpay, "all", **how)
+        await ctx.wait_for_signal("review")
+        await ctx.step(name, pay, name, **how)
+        raise ValueError("no")
+
+    return app
+
+
+async def test_a_renamed_step_without_a_result_is_undone_once(rig: Rig) -> None:
+    run = await begun(rig, undoable_early("charge"))
+    async with Worker(rig.stores, undoable_early("pay", formerly="charge")):
+        await rig.answer(run, "review", b"1")
+        await rig.undoer(run, PublicState.COMPLETED)
+    assert done == {"pay": 1, "back all": 1}
+
+
 @pytest.mark.parametrize("decision", ["approved", "rejected"])
 async def test_a_person_decides_about_a_changed_step(
     rig: Rig, monkeypatch: pytest.MonkeyPatch, decision: Literal["approved", "rejected"]

@@ -71,3 +71,68 @@ async def test_the_undoing_finds_no_change(ff: Lab) -> None:
         await run.result()
     assert happened == ["inner", "cancel"]
     assert (await ff.client.run(run.id).describe()).undoing.public_state is PublicState.COMPLETED
+
+
+def fail_twice() -> int:
+    happened.append("try")
+    if len(happened) < 3:
+        raise ConnectionError
+    return len(happened)
+
+
+@app.task
+async def tries_on_the_loop(ctx: Context) -> int:
+    return await ctx.step("outer", lambda: ctx.using(retries=2, backoff="1m").step("inner", fail_twice))
+
+
+@app.task
+def tries_in_a_thread(ctx: SyncContext) -> int:
+    return ctx.step("outer", lambda: ctx.using(retries=2, backoff="1ms").step("inner", fail_twice))
+
+
+@pytest.mark.parametrize(("task", "pauses_ms"), [(tries_on_the_loop, 120_000), (tries_in_a_thread, 0)])
+async def test_an_inner_step_is_tried_again(ff: Lab, task, pauses_ms) -> None:
+    began_ms = ff.clock.now_ms()
+    run = await ff.submit(task)
+    assert await run.result() == 3
+    assert ff.clock.now_ms() - began_ms >= pauses_ms
+
+
+@app.task
+async def beside(ctx: Context, is_sleep: bool) -> list[str]:
+    async def short() -> None:
+        await (
+            ctx.sleep("sleep", "1m")
+            if is_sleep
+            else ctx.using(retries=2, backoff="1m").step("try", fail_twice)
+        )
+        ended.append("short")
+
+    async def long() -> None:
+        await ctx.step("long", asyncio.sleep, 3_600)
+        ended.append("long")
+
+    ended: list[str] = []
+    await asyncio.gather(long(), short())
+    await ctx.sleep("start again", "1s")
+    return ended
+
+
+@pytest.mark.parametrize("is_sleep", [True, False])
+async def test_a_pause_ends_beside_a_long_step(ff: Lab, is_sleep) -> None:
+    assert await (await ff.submit(beside, is_sleep)).result() == ["short", "long"]
+
+
+async def release() -> None:
+    """Undo a step."""
+
+
+@app.task
+async def registers_inside(ctx: Context, is_local: bool) -> None:
+    await ctx.step("outer", lambda: ctx.undo("inner", (lambda: None) if is_local else release))
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+async def test_an_undoing_that_will_be_lost_is_warned_of(ff: Lab, caplog, is_local) -> None:
+    await (await ff.submit(registers_inside, is_local)).result()
+    assert ("cannot be undone once step 'outer' has ended" in caplog.text) is is_local

@@ -22,7 +22,7 @@ from flowfabric.contract.payloads import Payload
 from flowfabric.contract.relations import called_by, end_key
 from flowfabric.contract.step import NOTE, StepDone, StepInfo
 from flowfabric.worker.journal import StoredJournal, tried_name
-from flowfabric.worker.step_records import is_budget_question, name_came, name_inside
+from flowfabric.worker.step_records import is_budget_question, name_came, name_inside, short_name
 from flowfabric.worker.steps import Steps, instantly
 from flowfabric.worker.task_output import TaskLog
 
@@ -70,7 +70,7 @@ def names_in(formerly: Names | None) -> Sequence[str]:
 
 
 async def known_name(steps: Steps, name: str, formerly: Sequence[str] = ()) -> str:
-    """Return the name under which the run keeps a step or call: a former one if it was done as that."""
+    """Return the name under which the run keeps a step or call: a former one if it was begun as that."""
     if steps.run.lease.lease_epoch == 1:
         return name
     found = _name_in(steps, await steps.journal.read(), name, formerly)
@@ -104,7 +104,8 @@ def _name_in(steps: Steps, kept: StoredJournal, name: str, formerly: Sequence[st
     for former in formerly:
         known = kept.steps.get(former)
         is_undone = known is not None and undone is not None and undone.covers(known)
-        if is_stored(steps, kept, former) and not is_undone and former not in steps.names:
+        is_begun = is_stored(steps, kept, former) or short_name(former) in kept.names_to_undo
+        if is_begun and not is_undone and former not in steps.names:
             steps.renamed[name] = former
             return former
     return name

@@ -65,6 +65,11 @@ def keep(undo: Undo) -> Payload:
     return Payload(msgspec.json.encode(UndoEntry(undo.name, where, arguments)), JSON_CONTENT_TYPE)
 
 
+def can_be_kept(undo: Undo) -> bool:
+    """Say whether the journal alone is enough to undo a step."""
+    return bytes(read(keep(undo)).arguments) != bytes(_UNKNOWN)
+
+
 def read(payload: Payload) -> UndoEntry:
     """Decode a stored registration."""
     return _KEPT.decode(payload.data)
