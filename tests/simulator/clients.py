@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from flowfabric import SubmitManyFailed
+from flowfabric import ResultTimeout, SubmitManyFailed, TaskCancelled, TaskExpired, TaskFailed
 from flowfabric.client.facade import Client
 from flowfabric.contract import budget, execution, quota, worker
 from flowfabric.contract.errors import FlowFabricError, OutcomeUnknown, Unavailable
@@ -30,6 +30,7 @@ from flowfabric.contract.relations import CancellationPolicy
 from flowfabric.contract.states import CancelSource, LaneState, PublicState
 from flowfabric.contract.suspension import SuspensionResume
 from flowfabric.contract.versions import VersionRetire
+from flowfabric.payloads.settings import with_codec
 from tests.simulator import tasks
 from tests.simulator.cluster import Cluster
 from tests.simulator.history import History
@@ -71,7 +72,7 @@ def _task_of(event: dict[str, Any]) -> Any:
 
 class Clients:
     def __init__(self, cluster: Cluster) -> None:
-        stores = Stores(cluster.network, timeout_s=20.0)
+        stores = with_codec(Stores(cluster.network, timeout_s=20.0))
         self.of = {
             namespace: Client(stores, namespace=namespace, follow=stores.follow, now_ms=stores.now_ms)
             for namespace in cluster.namespaces
@@ -263,6 +264,17 @@ class RunOperator:
             await try_once(getattr(self.run, name)())
         await self.stores.flow.describe(FlowDescribe(flow_id=self.id))
 
+    async def await_result(self, *_: Any) -> None:
+        """Wait for the run's end."""
+        began = now()
+        try:
+            state, value = "completed", await self.run.result(timeout=PATIENCE_S)
+        except ResultTimeout:
+            state, value = None, None
+        except (TaskFailed, TaskCancelled, TaskExpired) as error:
+            state, value = type(error).__name__.removeprefix("Task").lower(), None
+        History.current.note("awaited", self.id, began=began, state=state, value=value)
+
     async def follow(self, chance: random.Random, _: Any) -> None:
         """Read the run's stream while it is written and trimmed, slowly, and now and then from the last cursor."""
         frames: list[Any] = []
@@ -290,7 +302,7 @@ class NamespaceOperator:
 
     def __init__(self, client: Client, namespace: Any) -> None:
         self.schedules, self.stores, self.namespace = client.schedules, client.stores, namespace
-        self.quotas = client.quotas
+        self.quotas, self.changes = client.quotas, client.changes
 
     async def _set_queue(self, state: LaneState) -> None:
         await self.stores.lane.set_state(LaneSetState(lane="default", state=state))
@@ -298,6 +310,28 @@ class NamespaceOperator:
     def _quota(self, chance: random.Random) -> dict[str, Any]:
         name = chance.choice(["gate", "gate", "kind:capped", "kind:tenant"])
         return {"namespace": self.namespace, "quota_id": name}
+
+    async def watch(self, chance: random.Random, _: Any) -> None:
+        """Follow the changes of all runs, and now and then go on from the last cursor."""
+        feed, seen = await self.changes().begin(), []
+        began, is_whole = now(), True
+
+        async def read_on() -> None:
+            nonlocal feed, is_whole
+            async for change in feed:
+                seen.append((now(), change))
+                is_whole &= not feed.missed
+                if chance.random() < 0.02:
+                    feed = self.changes(after=feed.cursor)
+                    return
+
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(PATIENCE_S):
+                while True:
+                    await persist(read_on)
+        History.current.note(
+            "watched", "", namespace=self.namespace, began=began, changes=seen, is_whole=is_whole
+        )
 
     async def pause_queue(self, *_: Any) -> None:
         await self._set_queue(LaneState.PAUSED)

@@ -21,6 +21,7 @@ from tests.simulator.embedded import Embedded
 from tests.simulator.loop import Loop, Process
 from tests.simulator.machine import Machine
 from tests.simulator.network import Network, Stores
+from tests.simulator.payloads import Payloads
 from tests.simulator.store import Store
 
 WORKERS = 3
@@ -35,9 +36,10 @@ class Cluster:
         self.url = url
         self.store = Store(seed)
         self.network = Network(seed)
+        self.payloads = Payloads(setup)
         self.namespaces = namespaces
         self.setup = setup
-        """`servers`, `versions`, `embedded` and `on_hard_limit`, where they differ from the usual."""
+        """The settings that differ from the usual; `scenarios.draw` has all."""
         self.servers: dict[int, Process] = {}
         self.workers: dict[int, Machine] = {}
         self.embedded_claims: dict[Any, None] = {}

@@ -120,6 +120,14 @@ async def slow_network(cluster: Cluster, chance: random.Random, seconds: float) 
     await _set_for(seconds, cluster.network, latency_s=chance.choice([0.02, 0.1, 0.5]))
 
 
+async def new_key(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    cluster.payloads.add_key()
+
+
+async def payloads_away(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    await _set_for(min(seconds, OUTAGE_MAX_S), cluster.payloads, is_away=True)
+
+
 async def wrong_worker_clock(cluster: Cluster, chance: random.Random, seconds: float) -> None:
     machine = _any(chance, cluster.workers)
     if not machine.is_embedded or cluster.url:  # processes that share a file share a clock
@@ -167,7 +175,7 @@ Cause = Callable[[Cluster, random.Random, float], Awaitable[None]]
 
 ON_ANY_STORE: tuple[Cause, ...] = (
     *(kill_worker, kill_children, stop_worker, freeze_worker, cut_worker, deploy, canary),
-    *(kill_server, freeze_server, lossy_network, slow_network, wrong_worker_clock),
+    *(kill_server, freeze_server, lossy_network, slow_network, wrong_worker_clock, new_key, payloads_away),
 )
 ON_SIMULATED_STORE: tuple[Cause, ...] = (
     *(wrong_server_clock, clock_jump, slow_store, store_away),

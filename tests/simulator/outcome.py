@@ -16,6 +16,7 @@ from flowfabric.contract.execution import ExecutionList, ExecutionReadResult
 from flowfabric.contract.lease import LeaseHistory, LeasesClaimed
 from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG
 from flowfabric.contract.states import TERMINAL_STATES
+from flowfabric.payloads.settings import with_codec
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS
 from tests.simulator.loop import Loop
@@ -133,7 +134,7 @@ async def _frames(backend: Any, run: str) -> list[Any]:
 
 
 async def read_outcome(cluster: Any, history: History) -> Outcome:
-    backend, outcome = cluster.backend, Outcome(history, has_own_clock=bool(cluster.url))
+    backend, outcome = with_codec(cluster.backend), Outcome(history, has_own_clock=bool(cluster.url))
     streamed = {note.run for note in history.notes["streamed"]}
     for info in await list_runs(backend):
         run = {"execution_id": info.execution_id}

@@ -219,7 +219,21 @@ def check_children(outcome: Outcome, history: History) -> None:
             history.violate("a task starts after its caller was cancelled", run.info, run_id)
 
 
-def _is_to_be_undone(outcome: Outcome, submitted: set[str], run_id: str | None) -> bool | None:
+def _undone_by_callers(history: History) -> dict[str, bool]:
+    """Return the called runs whose callers undo them in their own way, and whether that was acknowledged."""
+    promises = {
+        (note.run, note.name): event == "promised"
+        for event in ("promising", "promised")
+        for note in history.notes[event]
+    }
+    calls = (call for call in history.called("flow.call") if call.is_ok)
+    keys = {call.reply.child_id: (call.command.execution_id, call.command.name) for call in calls}
+    return {child: promises[key] for child, key in keys.items() if key in promises}
+
+
+def _is_to_be_undone(
+    outcome: Outcome, submitted: set[str], by_callers: dict[str, bool], run_id: str | None
+) -> bool | None:
     """Whether a run, or a task above it, did not succeed. None if one on the way was rerun or is removed."""
     while run_id in outcome.runs and outcome.is_one_story(run_id):
         run = outcome.runs[run_id]
@@ -228,6 +242,8 @@ def _is_to_be_undone(outcome: Outcome, submitted: set[str], run_id: str | None) 
         parent = outcome.runs.get(run.info.flow_id)
         if run.info.flow_id is None:
             return False
+        if run_id in by_callers:
+            return False if by_callers[run_id] and outcome.is_one_story(run.info.flow_id) else None
         # A task that a successful run has submitted is on its own.
         if run_id in submitted and parent and parent.state == "completed":
             return False if outcome.is_one_story(run.info.flow_id) else None
@@ -244,14 +260,14 @@ def check_undoing(outcome: Outcome, history: History) -> None:
             if note.name not in names[note.run][event]:
                 first_at[note.run, event, note.name] = note.t
                 names[note.run][event].append(note.name)
-    submitted = _submitted_by_tasks(history)
+    submitted, by_callers = _submitted_by_tasks(history), _undone_by_callers(history)
     # An operator who cancels many runs may hit one that undoes.
     is_called_off = any(
         each.action == "cancel" for each in history.requested("execution.change_many")
     ) and any(UNDOES_TAG in run.info.tags and run.state == "cancelled" for run in outcome.runs.values())
     for run, of_run in names.items():
         promised, undone = of_run["promised"], of_run["undone"]
-        is_to_be_undone = _is_to_be_undone(outcome, submitted, run)
+        is_to_be_undone = _is_to_be_undone(outcome, submitted, by_callers, run)
         if is_to_be_undone is False and undone:
             history.violate("a successful run is undone", undone, run)
         elif is_called_off:
@@ -291,20 +307,6 @@ def check_signals(outcome: Outcome, history: History) -> None:
     for note in history.notes["verdict"]:
         if note.approved and len({name.lower() for name in note.signers}) < note.needed:
             history.violate("an approval has too few signers", note, note.run)
-
-
-def check_streams(outcome: Outcome, history: History) -> None:
-    """A reader gets frames once and in order, and hears of each gap."""
-    for note in history.notes["followed"]:
-        last = (0, 0)
-        for frame in note.frames if outcome.has_all_writes else ():
-            place = frame.attempt_index, frame.sequence
-            expected = last[1] + 1 if frame.attempt_index == last[0] else 1
-            if place <= last:
-                history.violate("a frame arrives twice or out of order", (last, place), note.run)
-            elif frame.sequence != expected and not frame.after_gap:
-                history.violate("frames are missing without notice", (last, place), note.run)
-            last = place
 
 
 def check_schedules(outcome: Outcome, history: History) -> None:

@@ -22,11 +22,27 @@ ITEMS = {
     **{"step": 6, "gather": 1, "race": 2, "first": 1, "sleep": 2, "wait": 2, "inbox": 1},
     **{"stream": 1, "spend": 1, "fail": 2, "anew": 1, "call": 5},
     **{"within": 1, "group": 1, "callback": 1, "delay": 1, "progress": 1, "back_off": 1},
-    **{"as_completed": 1, "idle": 1, "again": 2, "collect": 1, "finally": 1, "nested": 1},
+    **{"as_completed": 1, "idle": 1, "again": 2, "collect": 1, "finally": 1, "nested": 1, "change": 2},
 }
-FREQUENT = {"cancel": 5, "rerun": 5, "signal": 6, "deadline": 3, "unblock": 2, "revoke": 2, "resume_queue": 2}
+FREQUENT = {
+    "cancel": 5,
+    "rerun": 5,
+    "signal": 6,
+    "deadline": 3,
+    "unblock": 2,
+    "revoke": 2,
+    "resume_queue": 2,
+    "await_result": 3,
+    "watch": 3,
+}
 EXPOSED = {"deploy": [*RENAMED], "lossy_network": ["paid"]}
 """Tasks that a scenario with such a fault has more of."""
+FAULT_OF_SETUP = {
+    "versions": ("canary", 10),
+    "encrypted": ("new_key", 40),
+    "large_from": ("payloads_away", 40),
+}
+"""A scenario with such a setup has this fault, within so many seconds."""
 MOMENTS = ("start", "start", "end", "end", "end", "did", "begin", "returns", "got", "undoing")
 """Notes of a task that an operator's action may follow."""
 
@@ -37,6 +53,8 @@ def draw(seed: str) -> list[Event]:
     items, operations = _some(chance, ITEMS, 0.7), _some(chance, ON_RUNS, 0.6)
     namespaces = ["default"] * 2 + ["other"] * (chance.random() < 0.3)
     faults = _faults(random.Random(f"{seed}/faults"))
+    if not any(each["fault"] in ("deploy", "canary") for each in faults):
+        items = [each for each in items if each != "change"] or ["step"]
     for fault, exposed in EXPOSED.items():
         if any(each["fault"] == fault for each in faults):
             kinds += exposed * (1 + len(kinds) // 2)
@@ -63,15 +81,25 @@ def draw(seed: str) -> list[Event]:
             {"result_bytes": chance.choice([0, 100])},
         ),  # larger results of calls are not kept with the steps
         (0.3, {"on_hard_limit": chance.choice(["fail", "ask"])}),
+        (0.15, {"encrypted": True}),
+        (0.15, {"large_from": chance.choice([8, 100])}),
     ]
     events += [{"act": "set_up", **setup} for share, setup in setups if chance.random() < share]
-    if any("versions" in each for each in events):
-        events.append({"act": "fault", "fault": "canary", "t": chance.randrange(10), "seconds": 0, "x": 0})
+    for setup, (fault, within_s) in FAULT_OF_SETUP.items():
+        if any(setup in each for each in events):
+            event = {"act": "fault", "fault": fault, "t": chance.randrange(within_s), "x": 0}
+            events.append(event | {"seconds": chance.choice([0.2, 3, 8])})
     return events
 
 
 def _names_in(items: list[Item]) -> list[str]:
     return [name for each in items for name in (each["name"], *_names_in(each.get("items", [])))]
+
+
+def _named(item: Item) -> Item:
+    """Return an item without the names that follow from its place in the code."""
+    inner = {"items": [*map(_named, item["items"])]} if "items" in item else {}
+    return {key: item[key] for key in item if key not in ("unique", "unnamed")} | inner
 
 
 def _some(chance: random.Random, names: Iterable[str], share: float) -> list[str]:
@@ -197,6 +225,7 @@ class _Drawer:
                 item |= maybe(0.4, undo=["before", "after"], local=[0, 1])
                 item |= maybe(0.15, failures=[1, 2], catch=[0, 1])
                 item |= maybe(0.2, retries=[3], backoff=[1, 3], timeout=[None, 2])
+                item |= maybe(0.3 * ("undo" not in item), unique=[1])
             case "gather" | "first" | "within" | "group" | "series" | "as_completed" | "collect" | "finally":
                 inner = ["step"] * 9 + ["nested", "idle", "stream", "progress", "fail", "delay"]
                 inner += ["wait", "call", "sleep", "callback", "spend", "inbox"] * (depth < 2)
@@ -212,9 +241,23 @@ class _Drawer:
                 item["items"] = [
                     inner | {"name": f"step{place}.{n}"} | maybe(0.2, failures=[1]) for n in range(2)
                 ]
+                if chance.random() < 0.4:
+                    other = chance.choice(["stream", "stream", "progress", "spend", "step"])
+                    item["items"][chance.randrange(2)] = self.item(other, f"{place}.2", depth)
+                for each in item["items"]:
+                    each.pop("local", None)  # a stored step does not register it again
+            case "change":
+                inner = ["step"] * 4 + ["wait", "call", "sleep", "callback", "nested"] * (depth < 2)
+                item["items"] = [
+                    _named(self.item(chance.choice(inner), f"{place}.{n}", depth)) for n in range(2)
+                ]
+                item |= maybe(1, how=["add", "remove", "swap", "join", "split"])
+                for each in item["items"]:
+                    each.pop("local", None)  # changed code may not find it
             case "again":
                 inner = ["step", *["call", "call", "wait", "sleep", "inbox"] * (depth < 2)]
                 item |= {"items": [self.item(chance.choice(inner), f"{place}.0", depth)]}
+                item["items"][0].pop("unique", None)
                 item |= maybe(1, timeout=[1, 2])
                 if item["items"][0]["do"] == "step":
                     item["items"][0] |= maybe(0.5, failures=[1, 2], catch=[0], retries=[3], backoff=[1, 3])
@@ -253,6 +296,9 @@ class _Drawer:
                 item["plans"] = [self.plan(depth + 1, f"{place}.{n}.") for n in range(count)]
                 is_renamed = item["kinds"][0] in RENAMED
                 item |= maybe((0.9 if is_renamed else 0.5) * (item["how"] != "submit"), unnamed=[1])
+                item |= maybe(
+                    0.3 * (item["how"] == "call" and "unnamed" not in item), undo=["after"], seconds=[1]
+                )
                 if is_renamed:  # so that a deploy finds it under way
                     item["plans"][0].append({"do": "sleep", "name": f"sleep{place}.last", "seconds": 8})
         return item

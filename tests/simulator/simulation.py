@@ -26,7 +26,16 @@ from flowfabric.contract.lane import LaneSetState
 from flowfabric.contract.states import TERMINAL_STATES, LaneState
 from flowfabric.contract.suspension import SuspensionList
 from flowfabric.worker import calls
-from tests.simulator import faults, lateness, limit_checks, planting, run_checks, store_checks, task_checks
+from tests.simulator import (
+    faults,
+    lateness,
+    limit_checks,
+    planting,
+    reader_checks,
+    run_checks,
+    store_checks,
+    task_checks,
+)
 from tests.simulator.clients import Clients, try_once
 from tests.simulator.cluster import Cluster
 from tests.simulator.history import History
@@ -200,7 +209,7 @@ class Simulation:
                 await try_once(self.clients.of["default"].run(root).cancel("too many retries"))
 
     async def _check(self, outcome: Outcome) -> None:
-        for check in (*run_checks.CHECKS, *task_checks.CHECKS, *limit_checks.CHECKS):
+        for check in (*run_checks.CHECKS, *task_checks.CHECKS, *limit_checks.CHECKS, *reader_checks.CHECKS):
             check(outcome, self.history)
         await store_checks.check_store(self.cluster, self.history)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections import Counter, defaultdict
 from itertools import pairwise
@@ -11,13 +12,14 @@ from flowfabric import PermanentError, StepFailed
 from flowfabric.contract.conditions import keys_of
 from flowfabric.contract.errors import Refused, Unavailable
 from flowfabric.contract.relations import UNDOES_TAG
+from flowfabric.payloads.settings import KEYS
 from tests.simulator.clients import BY_OPERATOR
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS
 from tests.simulator.outcome import NEVER, Outcome
 from tests.simulator.tasks import RENAMED
 
-HARMLESS_FAULTS = ("lost_wakeups", "wrong_worker_clock")
+HARMLESS_FAULTS = ("lost_wakeups", "wrong_worker_clock", "new_key")
 UNPINNING_FAULTS = ("freeze_worker", "cut_worker", "kill_server", "freeze_server", "failover", *CLOCK_FAULTS)
 """A live worker may seem dead, or a server may stop between a lease and taking it back."""
 STEP_ERRORS = {
@@ -201,8 +203,23 @@ def check_warnings(outcome: Outcome, history: History) -> None:
     """Correct code is not warned of. Events of the worker's own have names, and warnings about code are sentences."""
     for line in history.warnings:
         found = re.search(r"event=['\"]([^=]* [^=]* [^=]* .*) execution_id='([^']+)'", line)
-        if found and outcome.is_one_story(found[2]):
+        if found and outcome.is_one_story(found[2]) and not _has_changed(history, found[2], found[1]):
             history.violate("correct code is warned of", found[1], found[2])
+
+
+def _has_changed(history: History, run: str, warning: str) -> bool:
+    """Whether a run's code took another way. A new step, or an error outside of steps, changes only the order."""
+    is_of_order = "came before" in warning
+    changes = [note for note in history.notes["changes"] if note.run == run]
+    versions = {note.version for note in changes if is_of_order or note.how != "add"}
+    return len(versions) > 1 or (is_of_order and history.counts[run, "note fails"] > 0)
+
+
+def check_secrets(outcome: Outcome, history: History) -> None:
+    """With keys, no argument, result, message or error of a task reaches a server."""
+    for _, name, command in history.requests if os.environ.get(KEYS) else ():
+        if found := re.search(r'"do"|\d#\d|"message \d|no answer|not yet|\["stream', repr(command)):
+            history.violate(f"a value is not encrypted: {name}", (found[0], command))
 
 
 def check_versions(outcome: Outcome, history: History) -> None:

@@ -181,8 +181,10 @@ class Interpreter:
             limit = {} if is_blocking else {"timeout": item.get("timeout")}
             steps = ctx.using(retries=item["retries"], backoff=f"{item['backoff']}s", **limit)
         names = [name] if self.version == 1 else [f"{name}-renamed", name]
+        if "unique" in item:
+            names = [ctx.unique_name("turn")]
         arguments = ctx.execution_id, item, ctx.fencing_token, names
-        renamed = {"formerly": name} if self.version > 1 else {}
+        renamed = {"formerly": name} if name in names[1:] else {}
         try:
             function = blocking_effect if is_blocking else effect
             value = await _result(steps.step(names[0], function, *arguments, **renamed))
@@ -202,7 +204,8 @@ class Interpreter:
 
         function = blocking_undo_effect if self.is_plain else local if item.get("local") else undo_effect
         name = item["name"]
-        own, renamed = (name, {}) if self.version == 1 else (f"{name}-renamed", {"formerly": name})
+        is_renamed = self.version > 1 and item["do"] == "step"
+        own, renamed = (name, {}) if not is_renamed else (f"{name}-renamed", {"formerly": name})
         self.note("promising", name=name)
         await _result(self.ctx.undo(own, function, self.ctx.execution_id, name, item["seconds"], **renamed))
         self.note("promised", name=name)
@@ -281,6 +284,20 @@ class Interpreter:
         return await _result(
             self.ctx.step(item["name"], (lambda: _blocking(outer())) if self.is_plain else outer)
         )
+
+    async def do_change(self, item: Item) -> None:
+        """Do two things. Version 2 has added, removed or moved the first, or does them together or no longer so."""
+        self.note("changes", how=item["how"])
+        first, second = item["items"]
+        match item["how"], self.version:
+            case ("add", 1) | ("remove", 2):
+                await self.do(second)
+            case "swap", 2:
+                await self.do_series({"items": [second, first]})
+            case ("join", 2) | ("split", 1):
+                await self.do_gather(item)
+            case _:
+                await self.do_series(item)
 
     async def do_idle(self, item: Item) -> None:
         await pause(item["seconds"])
@@ -397,6 +414,8 @@ class Interpreter:
         value = await self._call(item, [[*plan, _give("mark", item["name"])] for plan in item["plans"]])
         if item["how"] in ("call", "race", "map"):
             self.note("answered", name=item["name"], values=value if item["how"] == "map" else [value])
+        if "undo" in item:
+            await self._promise_undo(item)
         return value
 
     async def _call(self, item: Item, plans: list[list[Item]]) -> Any:
@@ -457,6 +476,7 @@ class Interpreter:
         if "times" not in item:
             raise PermanentError("it cannot be done")
         if self.ctx.retry_count < item["times"]:
+            self.note("fails")
             raise ConnectionError("not yet")
 
     async def do_anew(self, item: Item) -> None:
