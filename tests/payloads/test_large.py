@@ -204,6 +204,18 @@ async def test_a_program_with_another_place_says_so(
             await ff.run(run.id).result()
 
 
+async def test_small_arguments_of_an_input_that_goes_as_a_whole_are_seen(
+    folder: Path, tmp_path: Path
+) -> None:
+    """No argument is large by itself. Limits count by the small ones."""
+    arguments = {f"page{n}": "x" * 4_000 for n in range(100)} | {"tenant": "acme"}
+    async with flowfabric.connect(f"sqlite:///{tmp_path / 'store.db'}") as ff:
+        run = await ff.submit("book", **arguments)
+        kept = await ff.stores.inner.execution.read_context(ExecutionReadContext(execution_id=run.id))
+        assert len(kept.input.data) < 5_000 and b'"tenant":"acme"' in kept.input.data
+        assert await run.input() == arguments
+
+
 async def test_a_folder_that_is_not_mounted_is_named(folder: Path, tmp_path: Path) -> None:
     """Nothing is written in its place, which other programs would not see."""
     folder.rmdir()

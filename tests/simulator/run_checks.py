@@ -83,8 +83,17 @@ def check_steps(outcome: Outcome, history: History) -> None:
                 history.violate("a stored step runs again", note, note.run)
 
 
+def _called_at(history: History, run: str, name: str) -> list[float]:
+    """Return when a call got each of its runs."""
+    first_at: dict[str, float] = {}
+    for call in history.called("flow.call"):
+        if call.is_ok and (call.command.execution_id, call.command.name) == (run, name):
+            first_at.setdefault(call.reply.child_id, call.began)
+    return [*first_at.values()]
+
+
 def check_reruns(outcome: Outcome, history: History) -> None:
-    """A rerun does not get the result of a step that was undone."""
+    """A rerun does not get the result of a step or call that was undone."""
     undone = defaultdict(list)
     for note in history.notes["undone"]:
         undone[note.run, note.name].append(note.t)
@@ -92,11 +101,12 @@ def check_reruns(outcome: Outcome, history: History) -> None:
     for note in history.notes["got"]:
         times = [at for at in undone.get((note.run, note.name), ()) if at < note.t]
         if times and (note.run, note.start) not in past and outcome.knows_its_steps(note.run):
-            begun = (
-                each for each in history.notes["begin"] if (each.run, each.name) == (note.run, note.name)
-            )
+            begun = [
+                each.t for each in history.notes["begin"] if (each.run, each.name) == (note.run, note.name)
+            ]
+            begun += _called_at(history, note.run, note.name)
             is_live = outcome.leased_at[note.run].get(note.epoch, 0) > times[0]
-            if is_live and note.value != "failed" and not any(each.t > times[0] for each in begun):
+            if is_live and note.value != "failed" and not any(at > times[0] for at in begun):
                 history.violate("a rerun gets an undone result", note, note.run)
 
 

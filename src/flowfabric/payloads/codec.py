@@ -49,6 +49,7 @@ from flowfabric.rules.models import read_model
 
 MEMBER_BYTES_MIN: Final = 4 * 1024
 """Smaller members stay: a reference has a size as well."""
+COPIES_MAX: Final = 64
 AT_ONCE: Final = 8
 _BYTES_MAX: Final = {"signal": limits.SIGNAL_BYTES_MAX, "frame": limits.FRAME_BYTES_MAX}
 _RESULT: Final = Field("result")
@@ -131,7 +132,9 @@ class PayloadCodec:
                 data = await self._without_members(self.large, data, run, from_bytes // 2, stays, large)
             if len(data) > from_bytes and not into:
                 large[""] = await self.large.keep(data, payload.content_type, run)
-                return write_envelope(Envelope(large=large), {}), b"null"
+                is_input = field.kind == "input" and is_json and is_object(data)
+                small = self._smallest(data, min(from_bytes // 2, MEMBER_BYTES_MIN)) if is_input else {}
+                return write_envelope(Envelope(large=large), small), join(small)
         has_names = is_json and NAME[1:].encode() in data  # the dollar may be escaped
         has_name = has_names and is_object(data) and NAME in members_of(data)
         if not (large or has_name or (into and (has_names or self.keys is not None))):
@@ -141,6 +144,15 @@ class PayloadCodec:
                 raise Misuse(f"results go into an object without a member {NAME!r}")
             return write_envelope(Envelope(value=Raw(data), large=large), {}), data
         return write_envelope(Envelope(large=large, into=tuple(into)), members_of(data)), data
+
+    def _smallest(self, data: bytes, room: int) -> dict[str, Raw]:
+        """Return the arguments that limits and people see of an input that is outside of the store as a whole."""
+        found: dict[str, Raw] = {}
+        for name, value in sorted(members_of(data).items(), key=lambda each: len(memoryview(each[1]))):
+            room -= len(memoryview(value))
+            if name != NAME and (name in self._readable or (room >= 0 and len(found) < COPIES_MAX)):
+                found[name] = value
+        return found
 
     async def _without_members(
         self,
@@ -306,7 +318,7 @@ class PayloadCodec:
             pointer: replace(each, run=ExecutionId(""), name="", key="")
             for pointer, each in envelope.large.items()
         }
-        return write_envelope(replace(envelope, large=large), members)
+        return write_envelope(replace(envelope, large=large), {} if "" in large else members)
 
 
 def _without_envelope(envelope: Envelope, members: Mapping[str, Raw]) -> Payload:
