@@ -123,6 +123,60 @@ async def test_a_pause_ends_beside_a_long_step(ff: Lab, is_sleep) -> None:
     assert await (await ff.submit(beside, is_sleep)).result() == ["short", "long"]
 
 
+async def note(name: str, seconds: int = 0, failures: int = 0) -> str:
+    happened.append(name)
+    await asyncio.sleep(seconds)  # sleeps: by virtual time
+    if happened.count(name) <= failures:
+        raise ConnectionError
+    return name
+
+
+@app.task
+async def numbered(ctx: Context) -> list[str]:
+    found = [
+        await ctx.step("outer", lambda: ctx.step(ctx.unique_name("turn"), note, "inside")),
+        await ctx.step(ctx.unique_name("turn"), note, "outside"),
+    ]
+    await ctx.sleep("start again", "1s")
+    return found
+
+
+async def test_a_name_taken_inside_shifts_no_later_one(ff: Lab) -> None:
+    assert await (await ff.submit(numbered)).result() == happened == ["inside", "outside"]
+
+
+@app.task(retries=1, backoff="1s")
+async def upgraded(ctx: Context) -> None:
+    if ctx.attempt == 0:  # stores the step as earlier releases did inside of the outer one
+        await ctx.step("turn", note, "inside")
+        raise ConnectionError
+    await ctx.step("outer", lambda: ctx.step(ctx.unique_name("turn"), note, "inside"))
+
+
+async def test_an_inner_step_of_an_earlier_release_is_found(ff: Lab) -> None:
+    await (await ff.submit(upgraded)).result()
+    assert happened == ["inside"]
+
+
+@app.task
+async def outer_tries(ctx: Context, backoff: str, how: str) -> list[str]:
+    async def outer() -> list[str]:
+        paid = ctx.step(ctx.unique_name("pay"), note, "pay", 5)
+        if how == "late":
+            return [await paid, await ctx.step("mail", note, "mail", 0 if "mail" in happened else 600)]
+        mailed = ctx.step("mail", note, "mail", 0, 1)
+        return await asyncio.gather(paid, mailed) if how == "at once" else [await paid, await mailed]
+
+    return await ctx.using(retries=1, backoff=backoff, timeout="1m").step("outer", outer)
+
+
+@pytest.mark.parametrize("how", ["in turn", "at once", "late"])
+@pytest.mark.parametrize("backoff", ["0s", "1s", "1h"])
+async def test_the_next_try_repeats_only_the_inner_step_that_failed(ff: Lab, backoff, how) -> None:
+    assert await (await ff.submit(outer_tries, backoff, how)).result() == ["pay", "mail"]
+    assert happened == ["pay", "mail", "mail"]
+
+
 async def release() -> None:
     """Undo a step."""
 

@@ -248,3 +248,21 @@ async def fails_severally() -> None:
 async def test_a_group_without_a_pause_keeps_its_type(ff) -> None:
     with pytest.raises(TaskFailed, match="Several"):
         await (await ff.submit(fails_severally)).result()
+
+
+@app.task(retries=1, backoff="1s")
+async def loses_its_limit(ctx: Context) -> str:
+    if ran["deployed"]:
+        return await ctx.step("slow", asyncio.sleep, 5, "slow")
+    with suppress(TimeoutError):
+        async with asyncio.timeout(1):
+            await ctx.step("slow", asyncio.sleep, 5)
+    await ctx.sleep("meanwhile", "1h")
+    return "late"
+
+
+async def test_a_former_time_limit_fails_one_attempt_only(ff) -> None:
+    run = await ff.submit(loses_its_limit)
+    await ff.advance(minutes=1)
+    ran["deployed"] += 1
+    assert await run.result() == "slow"

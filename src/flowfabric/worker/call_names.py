@@ -34,13 +34,17 @@ class CallNames:
         """Note the former names of the tasks of a call."""
         self.formerly.update((task.name, task.formerly) for task in tasks if getattr(task, "formerly", ()))
 
-    def take(self, name: str) -> str:
-        """Return a name for a call that has none of its own: that of its task, with a number from the second on."""
+    def next_free(self, name: str) -> str:
+        """Return a name, with a number from its second use on."""
         found, number = name, 1
         while found in self._requested or found in self._taken:
             number += 1
             found = f"{name} ({number})"
-        self._taken.add(found)
+        return found
+
+    def take(self, name: str) -> str:
+        """Use up the next free form of a name."""
+        self._taken.add(found := self.next_free(name))
         return found
 
     def free(self, name: str) -> None:

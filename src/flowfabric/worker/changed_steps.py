@@ -21,6 +21,7 @@ from flowfabric.contract.errors import FlowFabricError, Misuse
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.relations import called_by, end_key
 from flowfabric.contract.step import NOTE, StepDone, StepInfo
+from flowfabric.worker.in_step import SCOPE
 from flowfabric.worker.journal import StoredJournal, tried_name
 from flowfabric.worker.step_records import is_budget_question, name_came, name_inside, short_name
 from flowfabric.worker.steps import Steps, instantly
@@ -109,6 +110,23 @@ def _name_in(steps: Steps, kept: StoredJournal, name: str, formerly: Sequence[st
             steps.renamed[name] = former
             return former
     return name
+
+
+def unique_name(steps: Steps, name: str) -> str:
+    """Return a name that is not used yet. Each step numbers its inner names by itself: later starts skip them."""
+    scope = SCOPE.get()
+    if scope is None or _is_unscoped(steps, steps.calls.next_free(name)):
+        return steps.calls.take(name)
+    number = scope.counts[name] = scope.counts.get(name, 0) + 1
+    return f"{name} in {short_name(tried_name(scope.name))}" + (f" ({number})" if number > 1 else "")
+
+
+def _is_unscoped(steps: Steps, name: str) -> bool:
+    """Say whether a release that numbered all names together has stored this one inside of the unfinished step."""
+    kept = steps.journal.kept
+    if kept is None or name not in kept.steps or name in kept.after_failures:
+        return False
+    return not any(name_inside(each) in kept.steps for each in kept.steps)
 
 
 def is_stored(steps: Steps, kept: StoredJournal, name: str) -> bool:

@@ -62,6 +62,8 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
     deadline_at_ms: int | None
     attempt_index: int
     """Of the attempt that goes on, or comes next."""
+    retry_count: int = 0
+    max_retries: int = 0
     read_at_ms: int
     input: Payload
     journal: Journal
@@ -103,6 +105,8 @@ async def read_history(stores: Stores, execution_id: ExecutionId, now_ms: int) -
         created_at_ms=snapshot.created_at_ms,
         deadline_at_ms=snapshot.deadline_at_ms,
         attempt_index=index,
+        retry_count=snapshot.retry_count,
+        max_retries=retry.max_retries if (retry := snapshot.policy.retry_policy) is not None else 0,
         read_at_ms=now_ms,
         input=context.input,
         journal=journal,

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from flowfabric.contract.errors import AboutChanged, Misuse
+from flowfabric.contract.errors import AboutChanged, FlowNotFound, Misuse
 from flowfabric.contract.execution import ExecutionContext, ResultUnion
 from flowfabric.contract.flow import FlowCall, FlowCalled
 from flowfabric.contract.relations import end_key
@@ -36,7 +36,7 @@ class PastStores:
         self.step: SimpleNamespace = SimpleNamespace(list=self._list_steps, store=self._store_steps)
         self.signal: SimpleNamespace = SimpleNamespace(list=self._list_signals)
         self.suspension: SimpleNamespace = SimpleNamespace(create_waitpoint=self._create_waitpoint)
-        self.flow: SimpleNamespace = SimpleNamespace(call=self._call)
+        self.flow: SimpleNamespace = SimpleNamespace(call=self._call, list_members=_refuse_members)
         self.attempt: SimpleNamespace = SimpleNamespace(write_log=_do_nothing)
         self.quota: SimpleNamespace = SimpleNamespace(back_off=_do_nothing)
         self.execution: SimpleNamespace = SimpleNamespace(
@@ -97,6 +97,11 @@ class PastStores:
             if each.execution_id == command.execution_id and each.end is not None:
                 return each.end
         return await asyncio.get_running_loop().create_future()  # it has not ended
+
+
+async def _refuse_members(_: object) -> None:
+    """A history does not have the members of a workflow, so its failure stays unexplained."""
+    raise FlowNotFound
 
 
 async def _do_nothing(_: object) -> None:

@@ -9,8 +9,10 @@ from typing import Any, TypeVar
 from flowfabric.contract.ids import ExecutionId, Lane
 from flowfabric.contract.states import AttemptType
 from flowfabric.worker.attempt import Attempt, log_fields
+from flowfabric.worker.changed_steps import unique_name
+from flowfabric.worker.in_step import is_in_step
 from flowfabric.worker.resources import Resources
-from flowfabric.worker.steps import is_in_step, steps_of
+from flowfabric.worker.steps import steps_of
 from flowfabric.worker.task_output import TaskLog
 
 Value = TypeVar("Value")
@@ -168,9 +170,10 @@ class HandlerView(View):
     def unique_name(self, name: str) -> str:
         """Return a name for a step or wait that is not used yet: this one, or one with a number, as in "ask (2)".
 
-        It is the same at each start of the task that asks for its names in the same order.
+        It is the same at each start of the task that asks for its names in the same order. Inside of a step it
+        has that step's name, as in "ask in research (2)".
         """
-        return steps_of(self._run).calls.take(name)
+        return unique_name(steps_of(self._run), name)
 
     def resource(self, kind: type[Value]) -> Value:
         """Return the `@app.resource` of this type, shared by all tasks of the worker.

@@ -109,6 +109,25 @@ async def test_an_upstream_that_runs_again(world: World) -> None:
     assert (await world.claim_one()).execution_id == other
 
 
+@pytest.mark.parametrize("need", [0, 1])
+@pytest.mark.parametrize("end", ["completed", "failed"])
+async def test_a_join_follows_a_member_that_runs_again(world: World, need: int, end: str) -> None:
+    """A join shows its members' results. So the workflow has a result only if the member succeeds once more."""
+    members = (member("a"), member("join", "a", need=need, is_flow=True))
+    created = await world.flow.create(flow_kind="f", members=members, answer="join")
+    await world.execution.complete(lease := await world.claim_one())
+    await world.advance(0)
+    await world.execution.replay(lease.execution_id)
+    await world.advance(0)
+    again = await world.claim_one()
+    if end == "completed":
+        await world.execution.complete(again)
+    else:
+        await world.execution.fail(again, failure_class=FailureClass.PERMANENT)
+    await world.advance(0)
+    assert type(await world.execution.read_result(created.flow_id)).__name__ == f"Result{end.title()}"
+
+
 async def test_ends_that_come_together(world: World) -> None:
     """However many members end at once, each counts once, and the join starts once."""
     names = [f"m{number}" for number in range(12)]

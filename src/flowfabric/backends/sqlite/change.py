@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Any, Final
 
 from flowfabric.backends import assets
@@ -47,14 +48,15 @@ class SqliteChanges:
             if after is None:
                 return ChangePage(changes=(), next_cursor=str(newest), trimmed=False)
 
-        def look(snapshot: Snapshot) -> ChangePage:
+        async def look() -> ChangePage:
             nonlocal after
             assert after is not None, "the first page has been answered"
-            page, after = _page(snapshot, command, after)
+            # In memory a read may run twice, if another operation of its group fails.
+            page, after = await self._readers.read(partial(_page, command=command, after=after))
             return page
 
         return await wait_for(
-            lambda: self._readers.read(look),
+            look,
             lambda page: bool(page.changes) or page.trimmed,
             wakeups=self._wakeups,
             execution_id=BELL,

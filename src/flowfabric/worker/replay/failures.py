@@ -19,7 +19,7 @@ from flowfabric.worker.journal import Journal, StoredJournal
 from flowfabric.worker.raised import failure_behind
 from flowfabric.worker.replay.sequencer import Sequencer
 from flowfabric.worker.replay.timers import Timer, timer_behind
-from flowfabric.worker.step_records import StepFailed
+from flowfabric.worker.step_records import StepFailed, TooLateAgain
 
 
 class _UnsavedFailure(msgspec.Struct, eq=False):
@@ -130,7 +130,7 @@ class Failures:
         names = [each.name for each in self._open] + self._sequencer.open_entries
         names += _names_behind(error, self._sequencer)
         again = {part for name in names for part in self.together.get(name, (name,))}
-        again -= {each.name for each in self._unsaved}
+        again -= {each.name for each in self._unsaved if not isinstance(each.error, TooLateAgain)}
         if again or self._cleanups:
             await self._journal.forget_failures(again, self._cleanups)
 
@@ -157,7 +157,7 @@ def _names_behind(error: BaseException, sequencer: Sequencer) -> list[str]:
         if id(each) in seen:  # causes may go round in a circle
             continue
         seen.add(id(each))
-        if isinstance(each, StepFailed | SignalTimeout):
+        if isinstance(each, StepFailed | SignalTimeout | TooLateAgain):
             names.append(each.name)
         behind = {id(each), id(timer_behind(each, expired))}
         since = min([since, *(number for number, (cause, _) in enumerate(causes) if id(cause) in behind)])

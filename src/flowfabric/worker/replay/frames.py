@@ -17,7 +17,8 @@ from flowfabric.contract.payloads import Payload
 from flowfabric.contract.step import NOTE, StepDone
 from flowfabric.contract.stream import correlation_of_step
 from flowfabric.worker.attempt import Attempt
-from flowfabric.worker.steps import is_in_step, step_here, steps_of
+from flowfabric.worker.in_step import is_in_step, step_here
+from flowfabric.worker.steps import steps_of
 
 DIGEST_BYTES: Final = 8
 MOST: Final = limits.STEP_BYTES_MAX // (3 * DIGEST_BYTES)

@@ -15,8 +15,9 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from flowfabric.worker.attempt import Attempt
+from flowfabric.worker.in_step import is_in_step
 from flowfabric.worker.replay.timers import site_of
-from flowfabric.worker.steps import is_in_step, steps_of
+from flowfabric.worker.steps import steps_of
 
 Value = TypeVar("Value")
 Schedule = Callable[..., asyncio.TimerHandle]

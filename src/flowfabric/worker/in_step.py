@@ -1,0 +1,51 @@
+"""The step whose function runs here, and the steps that this function begins.
+
+A stored step does not run again, so nothing outside may depend on its inner steps. A step that fails or is cut off may:
+it then gets the results of its inner steps again, and repeats the one that it has failed of.
+"""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from typing import Final
+
+import msgspec
+
+from flowfabric.contract.step import StepDone
+from flowfabric.worker.errors import PermanentError
+
+
+class Scope(msgspec.Struct, eq=False):
+    """One call of a step's function."""
+
+    name: str
+    inner: list[str] = []
+    """The names that it has requested."""
+    failures: list[StepDone] = []
+    """Of inner steps. They are stored if the function goes on with another one."""
+    counts: dict[str, int] = {}
+    """How often it has taken each name with a number."""
+    has_failed: bool = False
+
+
+SCOPE: Final = ContextVar[Scope | None]("flowfabric_step", default=None)
+
+
+def is_in_step() -> bool:
+    """Say whether a step's function runs here."""
+    return SCOPE.get() is not None
+
+
+def step_here() -> str:
+    """Return the name of the step whose function runs here, empty outside of steps."""
+    scope = SCOPE.get()
+    return scope.name if scope is not None else ""
+
+
+def check_may_wait(name: str) -> None:
+    """Refuse to wait inside a step: it would hold the worker meanwhile, or repeat its work."""
+    if outer := step_here():
+        raise PermanentError(
+            f"step {outer!r} cannot wait for {name!r}: wait in the task itself, between two steps",
+            category="wait_in_step",
+        )
