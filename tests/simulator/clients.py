@@ -26,11 +26,13 @@ from flowfabric.contract.flow import FlowCancel, FlowDescribe
 from flowfabric.contract.lane import LaneSetState
 from flowfabric.contract.lease import LeaseRevoke
 from flowfabric.contract.payloads import Payload
-from flowfabric.contract.relations import CancellationPolicy
-from flowfabric.contract.states import CancelSource, LaneState, PublicState
+from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG, CancellationPolicy
+from flowfabric.contract.states import TERMINAL_STATES, CancelSource, LaneState, PublicState
 from flowfabric.contract.suspension import SuspensionResume
 from flowfabric.contract.versions import VersionRetire
 from flowfabric.payloads.settings import with_codec
+from flowfabric.worker.history import read_history
+from flowfabric.worker.journal import read_members
 from tests.simulator import tasks
 from tests.simulator.cluster import Cluster
 from tests.simulator.history import History
@@ -185,6 +187,8 @@ class Clients:
             except TimeoutError:
                 return
             await pause(event["after"])
+        if "below" in event:
+            await try_once(operator.descend(random.Random(event["below"])))
         actions = (getattr(operator, op["op"])(random.Random(op["x"]), op) for op in event["ops"])
         await asyncio.gather(*map(try_once, actions))
 
@@ -193,7 +197,18 @@ class RunOperator:
     """Each public method is an operation on one run, with a source of chance and the names of a step and a wait."""
 
     def __init__(self, client: Client, run: Any) -> None:
-        self.stores, self.run, self.id = client.stores, run, run.id
+        self.client, self.stores, self.run, self.id = client, client.stores, run, run.id
+
+    async def descend(self, chance: random.Random) -> None:
+        """Turn to a task that the run has called, or to a member of the workflow."""
+        above = self.id
+        while members := await read_members(self.stores, above):
+            found = chance.choice(members).execution
+            above = found.execution_id
+            if found.lane != FLOW_LANE and UNDOES_TAG not in found.tags:
+                self.run, self.id = self.client.run(above), above
+                if chance.random() < 0.6:
+                    return
 
     async def cancel(self, *_: Any) -> None:
         await self.run.cancel(BY_OPERATOR)
@@ -264,6 +279,13 @@ class RunOperator:
             await try_once(getattr(self.run, name)())
         await self.stores.flow.describe(FlowDescribe(flow_id=self.id))
 
+    async def save_history(self, *_: Any) -> None:
+        """Read the run as `flowfabric check` does."""
+        state = await self.run.state()
+        found = await read_history(self.stores, self.id, await self.stores.now_ms())
+        if state == await self.run.state() and state not in TERMINAL_STATES:
+            History.current.note("saved", self.id, history=found)
+
     async def await_result(self, *_: Any) -> None:
         """Wait for the run's end."""
         began = now()
@@ -278,10 +300,11 @@ class RunOperator:
     async def follow(self, chance: random.Random, _: Any) -> None:
         """Read the run's stream while it is written and trimmed, slowly, and now and then from the last cursor."""
         frames: list[Any] = []
+        began, called, has_ended = now(), chance.random() < 0.5, False
 
         async def read_on() -> bool:
             async with contextlib.aclosing(
-                self.run.stream(start=frames[-1].cursor if frames else None)
+                self.run.stream(start=frames[-1].cursor if frames else None, called=called)
             ) as stream:
                 async for frame in stream:
                     frames.append(frame)
@@ -292,9 +315,10 @@ class RunOperator:
 
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(PATIENCE_S):
-                while await persist(read_on):
+                while goes_on := await persist(read_on):
                     pass
-        History.current.note("followed", self.id, frames=frames)
+                has_ended = goes_on is not None
+        History.current.note("followed", self.id, frames=frames, began=began, has_ended=has_ended)
 
 
 class NamespaceOperator:
@@ -417,5 +441,5 @@ class NamespaceOperator:
         await self.schedules.delete("tick")
 
 
-ON_RUNS = [name for name in vars(RunOperator) if not name.startswith("_")]
+ON_RUNS = [name for name in vars(RunOperator) if not name.startswith(("_", "descend"))]
 ON_NAMESPACES = [name for name in vars(NamespaceOperator) if not name.startswith("_")]

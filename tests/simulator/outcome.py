@@ -32,6 +32,8 @@ class Run:
     lease_events: list[Any]
     frames: list[Any]
     """Of all attempts, if it has streamed."""
+    lines: list[Any]
+    """Likewise."""
 
     @property
     def state(self) -> str:
@@ -133,9 +135,13 @@ async def _frames(backend: Any, run: str) -> list[Any]:
     return [frame async for frame in Client(backend).run(run).stream(follow=False)]
 
 
+async def _lines(backend: Any, run: str) -> list[Any]:
+    return [line async for line in Client(backend).run(run).log(follow=False, called=False)]
+
+
 async def read_outcome(cluster: Any, history: History) -> Outcome:
     backend, outcome = with_codec(cluster.backend), Outcome(history, has_own_clock=bool(cluster.url))
-    streamed = {note.run for note in history.notes["streamed"]}
+    streamed, logged = ({note.run for note in history.notes[event]} for event in ("streamed", "logged"))
     for info in await list_runs(backend):
         run = {"execution_id": info.execution_id}
         has_ended = info.public_state in TERMINAL_STATES
@@ -146,6 +152,7 @@ async def read_outcome(cluster: Any, history: History) -> Outcome:
                 await _all(backend.attempt.list, AttemptList, "attempts", **run),
                 (await backend.lease.history(LeaseHistory(**run, limit=1_000))).events,
                 await _frames(backend, info.execution_id) if info.execution_id in streamed else [],
+                await _lines(backend, info.execution_id) if info.execution_id in logged else [],
             )
         except ExecutionNotFound:
             continue

@@ -2,27 +2,62 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextvars
 from collections import defaultdict
+from typing import Any
 
 from flowfabric.contract.states import TERMINAL_STATES
+from flowfabric.worker.history_check import play
 from tests.simulator.clients import BY_OPERATOR
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS, DELAYING_FAULTS, LATE_S
+from tests.simulator.loop import Loop
 from tests.simulator.outcome import Outcome
+from tests.simulator.task_checks import is_calm
+from tests.simulator.tasks import app
 
 
 def check_streams(outcome: Outcome, history: History) -> None:
     """A reader gets frames once and in order, and hears of each gap."""
     for note in history.notes["followed"]:
-        last = (0, 0)
+        places: dict[str, tuple[int, int]] = {}
         for frame in note.frames if outcome.has_all_writes else ():
+            last = places.get(frame.execution_id or note.run, (0, 0))
             place = frame.attempt_index, frame.sequence
             expected = last[1] + 1 if frame.attempt_index == last[0] else 1
             if place <= last:
                 history.violate("a frame arrives twice or out of order", (last, place), note.run)
             elif frame.sequence != expected and not frame.after_gap:
                 history.violate("frames are missing without notice", (last, place), note.run)
-            last = place
+            places[frame.execution_id or note.run] = place
+        run = outcome.runs.get(note.run)
+        if not (note.has_ended and run and run.frames and outcome.has_all_writes):
+            continue
+        if (
+            outcome.is_one_story(note.run)
+            and run.info.kind != "trimmed"
+            and places.get(note.run)
+            != (
+                run.frames[-1].attempt_index,
+                run.frames[-1].sequence,
+            )
+        ):
+            history.violate("a stream ends before its last frame", (places, run.frames[-1]), note.run)
+
+
+def check_logs(outcome: Outcome, history: History) -> None:
+    """Where nothing has failed, the log of a successful attempt without `ctx.delay` has each line once."""
+    logged = defaultdict(set)
+    for note in history.notes["logged"] if is_calm(history) else ():
+        logged[note.run, note.attempt].add(note.name)
+    for run_id, run in outcome.runs.items():
+        last = run.attempts[-1].attempt_index if run.attempts else 0
+        is_plain = history.counts[run_id, "note returns"] and not history.counts[run_id, "note delays"]
+        if run.state == "completed" and logged[run_id, last] and is_plain and outcome.is_one_story(run_id):
+            stored = [line.text for line in run.lines if line.attempt_index == last and line.level == "info"]
+            if sorted(stored) != sorted(logged[run_id, last]):
+                history.violate("the log is not the task's", (stored, logged[run_id, last]), run_id)
 
 
 def _is_prompt(history: History) -> bool:
@@ -63,6 +98,38 @@ def check_changes(outcome: Outcome, history: History) -> None:
             due = [name for name, at_ms in times.items() if note.began < outcome.seconds(at_ms) < read_until]
             if [name for name in dict.fromkeys(names[run_id]) if name in due] != due:
                 history.violate("a reader misses a change", (due, names[run_id], info), run_id)
+
+
+OWN_FAILURES = ("it cannot be done", "not yet")
+
+
+def check_histories(outcome: Outcome, history: History) -> None:
+    """`flowfabric check` has no finding for the code that has run a task so far."""
+    for note in history.notes["saved"]:
+        starts = [each for each in history.notes["start"] if each.run == note.run and each.t <= note.t]
+        versions = {each.version for each in starts}
+        task = app(max(versions, default=1)).find(note.history.kind)
+        if (
+            len(versions) != 1
+            or task is None
+            or not task.signature.is_async
+            or not outcome.is_one_story(note.run)
+        ):
+            continue
+        verdict = _play(note.history, task, history)
+        if verdict.outcome != "goes_on" and not any(each in verdict.message for each in OWN_FAILURES):
+            history.violate("check has a finding for the same code", (verdict, note.t), note.run)
+
+
+def _play(saved: Any, task: Any, history: History) -> Any:
+    """Play a history in a loop of its own, and keep the task's notes out of the simulation's."""
+    History().counts = history.counts.copy()
+    asyncio._set_running_loop(None)
+    try:
+        return contextvars.Context().run(play, saved, task)
+    finally:
+        asyncio._set_running_loop(Loop.current)
+        History.current = history
 
 
 CHECKS = [check for name, check in tuple(globals().items()) if name.startswith("check_")]

@@ -296,10 +296,15 @@ def check_signals(outcome: Outcome, history: History) -> None:
     sent = defaultdict(dict)
     for note in history.notes["signalled"]:
         sent[note.run, note.name][note.value] = note
+    first_life = {}
     for note in history.notes["got"]:
         if not note.name.startswith("inbox") or outcome.may_be_forgotten(note.run):
             continue
         values = [each for each in note.value if str(each).startswith("message")]
+        if note.life == 0:
+            first_life[note.run, note.name] = values
+        elif outcome.is_one_story(note.run):
+            values = [*first_life.get((note.run, note.name), ()), *values]
         known = sent[note.run, note.name]
         keys = [known[each].key if each in known else each for each in values]
         if len(set(keys)) < len(keys):
@@ -307,7 +312,7 @@ def check_signals(outcome: Outcome, history: History) -> None:
         for first, second in pairwise(known[each] for each in values if each in known):
             if first.began > second.t:
                 history.violate("messages arrive in another order", (first, second), note.run)
-        if outcome.is_one_story(note.run) and note.life == 0:
+        if outcome.is_one_story(note.run):
             last_at = max((known[each].began for each in values if each in known), default=0)
             missed = [
                 each for each in known.values() if each.t < last_at and each.key == each.value not in values

@@ -7,6 +7,7 @@ meet more often. An event has its own source of chance: leaving out others chang
 
 from __future__ import annotations
 
+import json
 import random
 from collections.abc import Iterable
 from typing import Any
@@ -22,7 +23,7 @@ ITEMS = {
     **{"step": 6, "gather": 1, "race": 2, "first": 1, "sleep": 2, "wait": 2, "inbox": 1},
     **{"stream": 1, "spend": 1, "fail": 2, "anew": 1, "call": 5},
     **{"within": 1, "group": 1, "callback": 1, "delay": 1, "progress": 1, "back_off": 1},
-    **{"as_completed": 1, "idle": 1, "again": 2, "collect": 1, "finally": 1, "nested": 1, "change": 2},
+    **{"as_completed": 1, "idle": 1, "again": 2, "collect": 1, "finally": 1, "nested": 2, "change": 2},
 }
 FREQUENT = {
     "cancel": 5,
@@ -34,6 +35,7 @@ FREQUENT = {
     "resume_queue": 2,
     "await_result": 3,
     "watch": 3,
+    "save_history": 5,
 }
 EXPOSED = {"deploy": [*RENAMED], "lossy_network": ["paid"]}
 """Tasks that a scenario with such a fault has more of."""
@@ -176,6 +178,9 @@ class _Drawer:
         waits = [name for name in _names_in(submission["plan"]) if name.startswith(("wait", "inbox"))] or [
             "unheard"
         ]
+        has_others = "join" in submission or any(
+            name.startswith("call") for name in _names_in(submission["plan"])
+        )
         for _ in range(chance.randint(0, 4)):
             operations = [
                 _operation(chance, names) | {"step": chance.choice(steps), "wait": chance.choice(waits)}
@@ -184,6 +189,7 @@ class _Drawer:
             if chance.random() < 0.25:
                 operations = operations[:1] * 2
             event = {"act": "operate", "run": submission["id"], "ops": operations}
+            event |= self.maybe(0.4 * has_others, below=range(10**6))
             if chance.random() < 0.6:
                 after = (
                     chance.choice([0] * 6 + [1, 2, 3, 5, 8, 10]) + chance.choice([0, 1, 2, 4, 8, 20]) / 2_000
@@ -200,7 +206,7 @@ class _Drawer:
         for wait in (item["name"] for item in submission["plan"] if "signers" in item):
             votes = [{"op": "approve", "x": chance.randrange(10**6), "wait": wait} for _ in range(2)]
             events.append({"act": "operate", "run": submission["id"], "ops": votes, "t": submission["t"] + 2})
-        if submission["kind"] == "trimmed" or any(name.startswith("stream") for name in steps):
+        if submission["kind"] == "trimmed" or '"stream' in json.dumps(submission):
             follow = {"op": "follow", "x": chance.randrange(10**6)}
             events.append({"act": "operate", "run": submission["id"], "ops": [follow], "t": submission["t"]})
         return events
@@ -239,8 +245,10 @@ class _Drawer:
             case "nested":
                 inner = {"do": "step"} | maybe(1, seconds=[0, 1, 2])
                 item["items"] = [
-                    inner | {"name": f"step{place}.{n}"} | maybe(0.2, failures=[1]) for n in range(2)
+                    inner | {"name": f"step{place}.{n}"} | maybe(0.3, failures=[1], unique=[1])
+                    for n in range(2)
                 ]
+                item |= maybe(0.4, backoff=[0.001, 1]) | maybe(0.3, at_once=[1])
                 if chance.random() < 0.4:
                     other = chance.choice(["stream", "stream", "progress", "spend", "step"])
                     item["items"][chance.randrange(2)] = self.item(other, f"{place}.2", depth)
@@ -255,7 +263,7 @@ class _Drawer:
                 for each in item["items"]:
                     each.pop("local", None)  # changed code may not find it
             case "again":
-                inner = ["step", *["call", "call", "wait", "sleep", "inbox"] * (depth < 2)]
+                inner = ["step", "nested", *["call", "call", "wait", "sleep", "inbox"] * (depth < 2)]
                 item |= {"items": [self.item(chance.choice(inner), f"{place}.0", depth)]}
                 item["items"][0].pop("unique", None)
                 item |= maybe(1, timeout=[1, 2])
@@ -283,6 +291,7 @@ class _Drawer:
                 item |= maybe(0.3, signers=[2]) | maybe(0.5, links=[1]) | maybe(0.6, timeout=[1, 2, 5, 10])
             case "inbox":
                 item |= maybe(1, count=[1, 2, 3], timeout=[2, 5, 10])
+                item |= maybe(0.3 * ("." not in place), anew=[1])
             case "stream":
                 item |= maybe(1, count=[1, 2, 5, 9], flush=[0, 1])
             case "spend":

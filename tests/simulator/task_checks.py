@@ -44,7 +44,7 @@ CATEGORIES = {
 }
 
 
-def _is_calm(history: History) -> bool:
+def is_calm(history: History) -> bool:
     """Whether no fault and no operator has taken a lease away."""
     has_faults = any(fault.name not in HARMLESS_FAULTS for fault in history.faults)
     return not (has_faults or history.notes["marks_dead"] or history.requested("execution.change_many"))
@@ -87,7 +87,7 @@ def check_once(outcome: Outcome, history: History) -> None:
         if len(ids) > 1 and outcome.is_one_story(run) and run not in began_anew:
             history.violate("a call has two children", (name, sorted(ids)), run)
     undone = Counter((note.run, note.name) for note in history.notes["undone"])
-    for (run, name), count in undone.items() if _is_calm(history) else ():
+    for (run, name), count in undone.items() if is_calm(history) else ():
         above = (each.info.execution_id for each in outcome.lineage(run))
         if count > 1 and all(map(outcome.is_one_story, (run, *above))):
             history.violate("a step is undone twice", name, run)
@@ -155,7 +155,12 @@ def check_output(outcome: Outcome, history: History) -> None:
         is_whole = run.state == "completed" and run.info.kind != "trimmed" and run_id not in by_operator
         if is_whole and run.attempts and outcome.is_one_story(run_id):
             last = run.attempts[-1].attempt_index
-            stored = [tuple(frame.value) for frame in run.frames if frame.attempt_index == last]
+            frames = [each for each in run.frames if each.attempt_index == last]
+            # A step that is tried again writes again.
+            kept = dict.fromkeys(
+                (tuple(each.value), not each.correlation_id and each.sequence) for each in frames
+            )
+            stored = [value for value, _ in kept]
             if stored != list(written[run_id, last]):
                 history.violate(
                     "the stream is not the task's output", (stored, written[run_id, last]), run_id
@@ -170,6 +175,8 @@ def check_errors(outcome: Outcome, history: History) -> None:
             is_of_step = isinstance(error, StepFailed) and error.kind in STEP_ERRORS
             is_over = isinstance(error, Refused) or "this attempt has ended" in str(error)
             is_over = is_over or (isinstance(error, Unavailable) and _is_dropped(history, note))
+            # A failover may leave a journal with a cancel, but without its timer.
+            is_own = is_own or (isinstance(error, TimeoutError) and outcome.may_be_forgotten(note.run))
             if not (is_own or is_of_step or is_over):
                 history.violate(f"a task gets {type(error).__name__}", (error, note), note.run)
     for run_id, run in outcome.runs.items():
@@ -208,11 +215,9 @@ def check_warnings(outcome: Outcome, history: History) -> None:
 
 
 def _has_changed(history: History, run: str, warning: str) -> bool:
-    """Whether a run's code took another way. A new step, or an error outside of steps, changes only the order."""
-    is_of_order = "came before" in warning
-    changes = [note for note in history.notes["changes"] if note.run == run]
-    versions = {note.version for note in changes if is_of_order or note.how != "add"}
-    return len(versions) > 1 or (is_of_order and history.counts[run, "note fails"] > 0)
+    """Whether a run's code took another way. An error outside of steps changes only their order."""
+    versions = {note.version for note in history.notes["changes"] if note.run == run}
+    return len(versions) > 1 or ("came before" in warning and history.counts[run, "note fails"] > 0)
 
 
 def check_secrets(outcome: Outcome, history: History) -> None:

@@ -279,10 +279,13 @@ class Interpreter:
         """Do steps inside of a step."""
 
         async def outer() -> list[Any]:
-            return await self.do_series(item)
+            if not item.get("at_once") or self.is_plain:
+                return await self.do_series(item)
+            return await asyncio.gather(*map(self.do, item["items"]))
 
+        steps = self.ctx.using(retries=3, backoff=item["backoff"]) if "backoff" in item else self.ctx
         return await _result(
-            self.ctx.step(item["name"], (lambda: _blocking(outer())) if self.is_plain else outer)
+            steps.step(item["name"], (lambda: _blocking(outer())) if self.is_plain else outer)
         )
 
     async def do_change(self, item: Item) -> None:
@@ -348,6 +351,8 @@ class Interpreter:
             await _result(self.ctx.delay(item["seconds"]))
 
     async def do_progress(self, item: Item) -> None:
+        self.ctx.log.info(item["name"])
+        self.note("logged", name=item["name"])
         await _result(self.ctx.progress(50, item["name"]))
 
     async def do_back_off(self, item: Item) -> None:
@@ -407,6 +412,9 @@ class Interpreter:
                 messages.append((await _result(inbox.get(timeout=item["timeout"]))).value)
             except SignalTimeout:
                 messages.append("late")
+        if "anew" in item and self.life == 0:  # the conversation goes on in the next life
+            self.note("got", name=item["name"], value=messages)
+            await _result(self.ctx.begin_anew(plan=[item, *self.rest], tenant=self.tenant, life=1))
         return messages
 
     async def do_call(self, item: Item) -> Any:
