@@ -243,7 +243,10 @@ class Family(Generic[FrameT]):
                 streams.append(await stack.enter_async_context(aclosing(self._read(relative, after, False))))
             for start in range(0, len(streams), LIVE_MAX):
                 several = range(start, min(start + LIVE_MAX, len(streams)))
-                await asyncio.gather(*map(advance, several))
+                # All have to end before an error is raised: a stream that is being read cannot be closed.
+                for error in await asyncio.gather(*map(advance, several), return_exceptions=True):
+                    if error is not None:
+                        raise error
             while heads:
                 _, number, frame = heapq.heappop(heads)
                 await self._found.put((relatives[number], frame))

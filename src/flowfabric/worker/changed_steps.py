@@ -19,7 +19,7 @@ import msgspec
 from flowfabric.contract import limits
 from flowfabric.contract.errors import FlowFabricError, Misuse
 from flowfabric.contract.payloads import Payload
-from flowfabric.contract.relations import called_by, end_key
+from flowfabric.contract.relations import UNDOES_TAG, called_by, end_key
 from flowfabric.contract.step import NOTE, StepDone, StepInfo
 from flowfabric.worker.in_step import SCOPE
 from flowfabric.worker.journal import StoredJournal, tried_name
@@ -147,7 +147,7 @@ def _beside(name: str, suffix: str) -> str:
 def left_of(steps: Steps, *, are_waits: bool = False) -> list[str]:
     """Return the names of steps that the run has done, or of its waits, and that the task has passed by."""
     kept = steps.journal.kept
-    if kept is None:
+    if kept is None or UNDOES_TAG in steps.run.lease.tags:  # no code of a task orders the steps of an undoing
         return []
     found: dict[str, str] = {}
     for name in steps.sequencer.passed_by:
