@@ -145,7 +145,8 @@ class Clients:
 
     async def _submit_workflow(self, event: dict[str, Any]) -> None:
         app = tasks.app(1)
-        flow, simple, task = app.workflow("workflow"), app.tasks["simple"], app.tasks[event["kind"]]
+        limits = {name: event[name] for name in ("quota", "budget") if name in event}
+        flow, simple, task = app.workflow("workflow", **limits), app.tasks["simple"], app.tasks[event["kind"]]
         parts = [flow.add(task.using(name=f"part{n}"), plan=plan) for n, plan in enumerate(event["plans"])]
         joined: Any = [part.result for part in parts]
         match event["join"]:
@@ -153,6 +154,8 @@ class Clients:
                 joined = flow.first(parts).result
             case "quorum":
                 joined = flow.quorum(parts, need=2).result
+            case "let_run":
+                joined = flow.first(parts, let_run=True).result
             case "outcomes":
                 joined = flow.outcomes(parts).result
             case "chain":
@@ -163,6 +166,8 @@ class Clients:
             {"do": "step", "name": "last", "seconds": 0},
         ]
         last = flow.add(simple.using(name="last"), plan=plan)
+        if event.get("is_joined"):  # its result is not that of a task
+            last = flow.outcomes([last, *parts[:1]]) if event["join"] == "all" else flow.first([last])
         await self._send(event, lambda client: client.submit(last, idempotency_key=f"workflow {event['id']}"))
 
     async def _send(self, event: dict[str, Any], submit: Callable[[Client], Awaitable[Any]]) -> None:
@@ -300,7 +305,7 @@ class RunOperator:
     async def follow(self, chance: random.Random, _: Any) -> None:
         """Read the run's stream while it is written and trimmed, slowly, and now and then from the last cursor."""
         frames: list[Any] = []
-        began, called, has_ended = now(), chance.random() < 0.5, False
+        called, end = chance.random() < 0.5, "timeout"
 
         async def read_on() -> bool:
             async with contextlib.aclosing(
@@ -317,8 +322,8 @@ class RunOperator:
             async with asyncio.timeout(PATIENCE_S):
                 while goes_on := await persist(read_on):
                     pass
-                has_ended = goes_on is not None
-        History.current.note("followed", self.id, frames=frames, began=began, has_ended=has_ended)
+                end = "refused" if goes_on is None else "ended"
+        History.current.note("followed", self.id, frames=frames, end=end)
 
 
 class NamespaceOperator:

@@ -98,6 +98,7 @@ class Cluster:
                 instance=machine.name + suffix,
                 namespace=namespace,
                 concurrency=6,
+                capabilities=["gpu"] * (slot < len(self.namespaces)),
                 stores_factory=None if backend else connect,
                 source=Source(),
                 lease_ttl=10,

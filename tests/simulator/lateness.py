@@ -88,6 +88,7 @@ def _fits(claim: Any, info: Any) -> bool:
         and claim.namespace == info.namespace
         and info.lane in claim.lanes
         and info.kind in claim.kinds
+        and (info.kind != "special" or "gpu" in claim.capabilities)
     )
 
 

@@ -32,7 +32,9 @@ def check_streams(outcome: Outcome, history: History) -> None:
                 history.violate("frames are missing without notice", (last, place), note.run)
             places[frame.execution_id or note.run] = place
         run = outcome.runs.get(note.run)
-        if not (note.has_ended and run and run.frames and outcome.has_all_writes):
+        if note.end == "refused" and run is not None and outcome.has_all_writes:
+            history.violate("a stream is refused", len(note.frames), note.run)
+        if not (note.end == "ended" and run and run.frames and outcome.has_all_writes):
             continue
         if (
             outcome.is_one_story(note.run)
@@ -48,9 +50,10 @@ def check_streams(outcome: Outcome, history: History) -> None:
 
 def check_logs(outcome: Outcome, history: History) -> None:
     """Where nothing has failed, the log of a successful attempt without `ctx.delay` has each line once."""
-    logged = defaultdict(set)
+    logged = defaultdict(list)
     for note in history.notes["logged"] if is_calm(history) else ():
-        logged[note.run, note.attempt].add(note.name)
+        if note.is_in_step or note.name not in logged[note.run, note.attempt]:  # a step may be tried again
+            logged[note.run, note.attempt].append(note.name)
     for run_id, run in outcome.runs.items():
         last = run.attempts[-1].attempt_index if run.attempts else 0
         is_plain = history.counts[run_id, "note returns"] and not history.counts[run_id, "note delays"]

@@ -162,7 +162,9 @@ class _Drawer:
             event["plan"].insert(0, self.item("stream", "", 0))
         if chance.random() < 0.15:
             plans = [self.plan(1, f"m{member}.") for member in range(3)]
-            join = chance.choice(["all", "first", "quorum", "outcomes", "chain"])
+            join = chance.choice(["all", "first", "quorum", "outcomes", "chain", "let_run"])
+            event |= self.maybe(0.3, is_joined=[1])
+            event |= self.maybe(0.15 * ("quota" not in OPTIONS[event["kind"]]), quota=["gate"])
             return event | {"act": "submit_workflow", "plans": plans, "join": join}
         event |= self.maybe(0.5, tenant="ab") | self.maybe(0.2, delay=[1, 3, 8])
         event |= self.maybe(0.2, priority=[1, 50]) | self.maybe(0.2, fairness_key="xy")
@@ -233,7 +235,7 @@ class _Drawer:
                 item |= maybe(0.2, retries=[3], backoff=[1, 3], timeout=[None, 2])
                 item |= maybe(0.3 * ("undo" not in item), unique=[1])
             case "gather" | "first" | "within" | "group" | "series" | "as_completed" | "collect" | "finally":
-                inner = ["step"] * 9 + ["nested", "idle", "stream", "progress", "fail", "delay"]
+                inner = ["step"] * 9 + ["nested", "idle", "stream", "progress", "fail", "delay", "back_off"]
                 inner += ["wait", "call", "sleep", "callback", "spend", "inbox"] * (depth < 2)
                 together = (
                     "collect" if do == "collect" else "gather"
@@ -248,10 +250,19 @@ class _Drawer:
                     inner | {"name": f"step{place}.{n}"} | maybe(0.3, failures=[1], unique=[1])
                     for n in range(2)
                 ]
-                item |= maybe(0.4, backoff=[0.001, 1]) | maybe(0.3, at_once=[1])
+                item |= maybe(0.4, backoff=[0.001, 1], timeout=[None, None, 3]) | maybe(0.3, at_once=[1])
                 if chance.random() < 0.4:
-                    other = chance.choice(["stream", "stream", "progress", "spend", "step"])
+                    other = chance.choice(["stream", "stream", "progress", "spend", "step", "step", "nested"])
                     item["items"][chance.randrange(2)] = self.item(other, f"{place}.2", depth)
+                elif chance.random() < 0.2 and depth < 2:
+                    submit = {
+                        "do": "call",
+                        "name": f"call{place}.2",
+                        "how": "submit",
+                        "catch": 0,
+                        "plans": [[]],
+                    }
+                    item["items"][0] = submit | {"kinds": ["simple"]} | maybe(0.5, unnamed=[1])
                 for each in item["items"]:
                     each.pop("local", None)  # a stored step does not register it again
             case "change":
@@ -303,6 +314,7 @@ class _Drawer:
                 count = chance.randint(1, 3) if item["how"] in ("map", "workflow") else 1
                 item["kinds"] = chance.choices(self.kinds, k=2 if item["how"] == "race" else 1)
                 item["plans"] = [self.plan(depth + 1, f"{place}.{n}.") for n in range(count)]
+                item |= maybe(0.3 * (item["how"] == "workflow"), first=[1])
                 is_renamed = item["kinds"][0] in RENAMED
                 item |= maybe((0.9 if is_renamed else 0.5) * (item["how"] != "submit"), unnamed=[1])
                 item |= maybe(

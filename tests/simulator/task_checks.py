@@ -210,14 +210,14 @@ def check_warnings(outcome: Outcome, history: History) -> None:
     """Correct code is not warned of. Events of the worker's own have names, and warnings about code are sentences."""
     for line in history.warnings:
         found = re.search(r"event=['\"]([^=]* [^=]* [^=]* .*) execution_id='([^']+)'", line)
-        if found and outcome.is_one_story(found[2]) and not _has_changed(history, found[2], found[1]):
+        if found and outcome.is_one_story(found[2]) and not _has_changed(history, found[2]):
             history.violate("correct code is warned of", found[1], found[2])
 
 
-def _has_changed(history: History, run: str, warning: str) -> bool:
-    """Whether a run's code took another way. An error outside of steps changes only their order."""
+def _has_changed(history: History, run: str) -> bool:
+    """Whether a run's code took another way: by a new version, or by an error outside of steps."""
     versions = {note.version for note in history.notes["changes"] if note.run == run}
-    return len(versions) > 1 or ("came before" in warning and history.counts[run, "note fails"] > 0)
+    return len(versions) > 1 or history.counts[run, "note fails"] > 0
 
 
 def check_secrets(outcome: Outcome, history: History) -> None:
@@ -233,8 +233,8 @@ def check_versions(outcome: Outcome, history: History) -> None:
         return
     well_until = min((each.began for each in history.faults if each.name in UNPINNING_FAULTS), default=NEVER)
     starts, claims = defaultdict(list), defaultdict(list)
-    # A second revocation may hit the lease of another version before the store has taken it back.
-    revoked = Counter(command.execution_id for command in history.requested("lease.revoke"))
+    # A revocation may hit the lease of another version before the store has taken it back.
+    revoked = {command.execution_id for command in history.requested("lease.revoke")}
     for note in history.notes["start"]:
         if not note.is_past and note.t < min(well_until, outcome.leased_at[note.run].get(note.epoch, 0) + 1):
             starts[note.run].append(note)
@@ -247,7 +247,7 @@ def check_versions(outcome: Outcome, history: History) -> None:
             for (namespace, instance), times in claims.items() if has_left else ():
                 is_of_version = namespace == first.namespace and instance.endswith(f":v-{first.version}")
                 is_alive = times[0] < first.t and times[-1] > second.t + 1
-                if is_of_version and is_alive and not outcome.was_rerun(run) and revoked[run] < 2:
+                if is_of_version and is_alive and not outcome.was_rerun(run) and run not in revoked:
                     history.violate("a run leaves its version", (first, second, instance), run)
 
 

@@ -42,6 +42,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "aside": {**_RETRIES, "queue": "side"},
     "isolated": {**_RETRIES, "process": True},
     "moved": _RETRIES,
+    "special": {**_RETRIES, "requires": ["gpu"], "max_concurrency": 2},
 }
 RENAMED = {"moved": "moved-renamed"}
 
@@ -278,12 +279,17 @@ class Interpreter:
     async def do_nested(self, item: Item) -> Any:
         """Do steps inside of a step."""
 
+        items = _cut(item) if item.get("timeout") else item["items"]
+
         async def outer() -> list[Any]:
             if not item.get("at_once") or self.is_plain:
-                return await self.do_series(item)
-            return await asyncio.gather(*map(self.do, item["items"]))
+                return [await self.do(each) for each in items]
+            return await asyncio.gather(*map(self.do, items))
 
-        steps = self.ctx.using(retries=3, backoff=item["backoff"]) if "backoff" in item else self.ctx
+        steps = self.ctx
+        if "backoff" in item:
+            limit = {} if self.is_plain else {"timeout": item.get("timeout")}
+            steps = self.ctx.using(retries=3, backoff=item["backoff"], **limit)
         return await _result(
             steps.step(item["name"], (lambda: _blocking(outer())) if self.is_plain else outer)
         )
@@ -352,7 +358,7 @@ class Interpreter:
 
     async def do_progress(self, item: Item) -> None:
         self.ctx.log.info(item["name"])
-        self.note("logged", name=item["name"])
+        self.note("logged", name=item["name"], is_in_step=self.ctx.is_in_step)
         await _result(self.ctx.progress(50, item["name"]))
 
     async def do_back_off(self, item: Item) -> None:
@@ -440,7 +446,10 @@ class Interpreter:
                 case "workflow":
                     flow = app(self.version).workflow("workflow")
                     parts = [flow.add(task, plan=each) for each in plans]
-                    plan = [_give("input", [part.result for part in parts])]
+                    joined = (
+                        flow.first(parts).result if item.get("first") else [part.result for part in parts]
+                    )
+                    plan = [_give("input", joined)]
                     last = flow.add(app(self.version).tasks["simple"].using(name="last"), plan=plan)
                     return await _result(ctx.call(last))
                 case "submit":
