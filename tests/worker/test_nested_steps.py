@@ -145,6 +145,24 @@ async def test_a_name_taken_inside_shifts_no_later_one(ff: Lab) -> None:
     assert await (await ff.submit(numbered)).result() == happened == ["inside", "outside"]
 
 
+@app.task
+async def echo(word: str) -> str:
+    return word
+
+
+@app.task
+async def submits_inside(ctx: Context) -> str:
+    async def outer() -> None:
+        await ctx.submit(echo, "submitted")
+
+    await ctx.step("outer", outer)
+    return await ctx.call(echo, "called")
+
+
+async def test_a_submit_inside_shifts_no_later_call(ff: Lab) -> None:
+    assert await (await ff.submit(submits_inside)).result() == "called"
+
+
 @app.task(retries=1, backoff="1s")
 async def upgraded(ctx: Context) -> None:
     if ctx.attempt == 0:  # stores the step as earlier releases did inside of the outer one

@@ -114,17 +114,21 @@ def _name_in(steps: Steps, kept: StoredJournal, name: str, formerly: Sequence[st
 
 def unique_name(steps: Steps, name: str) -> str:
     """Return a name that is not used yet. Each step numbers its inner names by itself: later starts skip them."""
-    scope = SCOPE.get()
-    if scope is None or _is_unscoped(steps, steps.calls.next_free(name)):
-        return steps.calls.take(name)
+    scope, kept = SCOPE.get(), steps.journal.kept
+    if scope is None:
+        found = steps.calls.take(name)
+        while kept is not None and name_inside(found) in kept.steps:
+            found = steps.calls.take(name)
+        return found
     number = scope.counts[name] = scope.counts.get(name, 0) + 1
+    if kept is not None and _is_unscoped(kept, steps.calls.next_free(name)):
+        return steps.calls.take(name)
     return f"{name} in {short_name(tried_name(scope.name))}" + (f" ({number})" if number > 1 else "")
 
 
-def _is_unscoped(steps: Steps, name: str) -> bool:
+def _is_unscoped(kept: StoredJournal, name: str) -> bool:
     """Say whether a release that numbered all names together has stored this one inside of the unfinished step."""
-    kept = steps.journal.kept
-    if kept is None or name not in kept.steps or name in kept.after_failures:
+    if name not in kept.steps or name in kept.after_failures:
         return False
     return not any(name_inside(each) in kept.steps for each in kept.steps)
 
