@@ -12,6 +12,7 @@ import pytest
 
 from flowfabric import App, Context, StepFailed, TaskFailed, distinct
 from flowfabric.contract.step import StepDone
+from flowfabric.worker import calls
 from flowfabric.worker.steps import steps_of
 
 LIMIT_S = 0.0625
@@ -266,3 +267,28 @@ async def test_a_former_time_limit_fails_one_attempt_only(ff) -> None:
     await ff.advance(minutes=1)
     ran["deployed"] += 1
     assert await run.result() == "slow"
+
+
+@app.task
+async def slow_when_rerun(ctx: Context) -> int:
+    ran["called"] += 1
+    await asyncio.sleep(60 * (ran["called"] - 1))  # sleeps: by virtual time
+    return ran["called"]
+
+
+@app.task
+async def reads_again(ctx: Context) -> int:
+    ran["starts"] += 1
+    assert ran["starts"] < 10
+    found = await ctx.call(slow_when_rerun)
+    await ctx.sleep("meanwhile", "10s")
+    return found
+
+
+async def test_a_caller_waits_for_a_call_that_is_rerun(ff, monkeypatch) -> None:
+    """The signal of its former end does not wake the caller again and again."""
+    monkeypatch.setattr(calls, "KEPT_BYTES_MAX", 0)
+    run = await ff.submit(reads_again)
+    (called,) = [each async for each in ff.client.list(task="slow_when_rerun")]
+    await ff.client.run(called.execution_id).rerun()
+    assert (await run.result(), ran["starts"]) == (2, 4)
