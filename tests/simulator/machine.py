@@ -14,8 +14,10 @@ from typing import Any
 
 from flowfabric import App
 from flowfabric.contract.errors import FlowFabricError
-from flowfabric.worker import child_main, child_process, isolation, link, threads
-from tests.simulator.loop import PROCESS, Loop, Process
+from flowfabric.worker import child_main, child_process, history_check, isolation, link, threads
+from flowfabric.worker.history_check import play
+from tests.simulator.history import History
+from tests.simulator.loop import PROCESS, Loop, Process, Thread
 
 SOCKET_S = 0.000_1
 
@@ -126,8 +128,22 @@ def _alone_here() -> Iterator[bool]:
         machine.is_place_taken = was_taken
 
 
+def play_apart(saved: Any, task: Any) -> Any:
+    """Play a run's history in a loop of its own, and keep the task's notes out of the simulation's."""
+    history, loop, thread = History.current, asyncio._get_running_loop(), Thread.current()
+    History().counts = history.counts.copy()
+    asyncio._set_running_loop(None)
+    Thread.local.thread = None
+    try:
+        return contextvars.Context().run(play, saved, task)
+    finally:
+        asyncio._set_running_loop(loop)
+        History.current, Thread.local.thread = history, thread
+
+
 def take_over() -> None:
     """Make workers use simulated threads and processes."""
+    history_check.play = play_apart
     threads.HandlerThreads.run = _run_in_thread
     isolation.alone_here = _alone_here
     child_process._Process = _ChildProcess

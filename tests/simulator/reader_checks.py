@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextvars
 from collections import defaultdict
-from typing import Any
 
 from flowfabric.contract.states import TERMINAL_STATES
-from flowfabric.worker.history_check import play
 from tests.simulator.clients import BY_OPERATOR
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS, DELAYING_FAULTS, LATE_S
-from tests.simulator.loop import Loop
+from tests.simulator.machine import play_apart
 from tests.simulator.outcome import Outcome
 from tests.simulator.task_checks import is_calm
 from tests.simulator.tasks import app
@@ -119,20 +115,9 @@ def check_histories(outcome: Outcome, history: History) -> None:
             or not outcome.is_one_story(note.run)
         ):
             continue
-        verdict = _play(note.history, task, history)
+        verdict = play_apart(note.history, task)
         if verdict.outcome != "goes_on" and not any(each in verdict.message for each in OWN_FAILURES):
             history.violate("check has a finding for the same code", (verdict, note.t), note.run)
-
-
-def _play(saved: Any, task: Any, history: History) -> Any:
-    """Play a history in a loop of its own, and keep the task's notes out of the simulation's."""
-    History().counts = history.counts.copy()
-    asyncio._set_running_loop(None)
-    try:
-        return contextvars.Context().run(play, saved, task)
-    finally:
-        asyncio._set_running_loop(Loop.current)
-        History.current = history
 
 
 CHECKS = [check for name, check in tuple(globals().items()) if name.startswith("check_")]

@@ -141,8 +141,15 @@ def check_values(outcome: Outcome, history: History) -> None:
         is_open = "failed" in str(was.value) and is_again
         if was.value != note.value and not was.name.startswith(WITHOUT_TIMERS):
             is_open = is_open or not _has_gone_on(history, was)
+        if was.value != note.value and "call" in str(was.value):  # a result that is not kept is read again
+            is_open = is_open or _has_rerun_below(outcome, note.run)
         if was.value != note.value and not is_open and outcome.is_one_story(note.run):
             history.violate(f"a value changes: {note.name.rstrip('m0123456789.')}", (was, note), note.run)
+
+
+def _has_rerun_below(outcome: Outcome, run: str) -> bool:
+    rerun = (each for each in outcome.runs if outcome.was_rerun(each))
+    return any(above.info.execution_id == run for each in rerun for above in outcome.lineage(each))
 
 
 def _has_gone_on(history: History, note: Any) -> bool:

@@ -37,7 +37,7 @@ FREQUENT = {
     "watch": 3,
     "save_history": 5,
 }
-EXPOSED = {"deploy": [*RENAMED], "lossy_network": ["paid"]}
+EXPOSED = {"deploy": [*RENAMED], "canary": ["careful"], "lossy_network": ["paid"]}
 """Tasks that a scenario with such a fault has more of."""
 FAULT_OF_SETUP = {
     "versions": ("canary", 10),
@@ -262,7 +262,7 @@ class _Drawer:
                         "catch": 0,
                         "plans": [[]],
                     }
-                    item["items"][0] = submit | {"kinds": ["simple"]} | maybe(0.5, unnamed=[1])
+                    item["items"][0] = submit | {"kinds": ["simple"]} | maybe(place == "0", unnamed=[1])
                 for each in item["items"]:
                     each.pop("local", None)  # a stored step does not register it again
             case "change":

@@ -194,7 +194,12 @@ class Simulation:
             if isinstance(waiting.condition, TimeoutOnly):
                 continue
             run = client.run(waiting.execution_id)
-            for key in (each.key for each in waiting.waitpoints if each.key.startswith(ANSWERED)):
+            keys = [each.key for each in waiting.waitpoints]
+            for key in (each for each in keys if each.endswith(task_checks.QUESTION)):
+                await try_once(run.reject(key, by="xenia"))
+            for key in (
+                each for each in keys if each.startswith(ANSWERED) and task_checks.QUESTION not in each
+            ):
                 for name in ("xenia", "yann"):
                     if await try_once(run.approve(key, by=name)) is None:
                         await try_once(run.signal(key, "the end"))

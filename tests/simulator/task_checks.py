@@ -19,6 +19,7 @@ from tests.simulator.lateness import CLOCK_FAULTS
 from tests.simulator.outcome import NEVER, Outcome
 from tests.simulator.tasks import RENAMED
 
+QUESTION = ": new or renamed"
 HARMLESS_FAULTS = ("lost_wakeups", "wrong_worker_clock", "new_key")
 UNPINNING_FAULTS = ("freeze_worker", "cut_worker", "kill_server", "freeze_server", "failover", *CLOCK_FAULTS)
 """A live worker may seem dead, or a server may stop between a lease and taking it back."""
@@ -174,7 +175,8 @@ def check_errors(outcome: Outcome, history: History) -> None:
             is_own = isinstance(error, ConnectionError | PermanentError)
             is_of_step = isinstance(error, StepFailed) and error.kind in STEP_ERRORS
             is_over = isinstance(error, Refused) or "this attempt has ended" in str(error)
-            is_over = is_over or (isinstance(error, Unavailable) and _is_dropped(history, note))
+            is_away = isinstance(error, Unavailable) or getattr(error, "kind", "") == "Unavailable"
+            is_over = is_over or (is_away and _is_dropped(history, note))
             # A failover may leave a journal with a cancel, but without its timer.
             is_own = is_own or (isinstance(error, TimeoutError) and outcome.may_be_forgotten(note.run))
             if not (is_own or is_of_step or is_over):
@@ -189,7 +191,7 @@ def check_errors(outcome: Outcome, history: History) -> None:
 def _is_dropped(history: History, note: Any) -> bool:
     """Whether a worker knew by then that the lease was lost. It gives up repeating a call at that point."""
     return any(
-        abs(at - note.t) < 0.01 and "attempt_dropped" in line and note.run in line
+        -1 < at - note.t < 0.01 and "attempt_dropped" in line and note.run in line
         for at, line in history.lines
     )
 
@@ -212,6 +214,14 @@ def check_warnings(outcome: Outcome, history: History) -> None:
         found = re.search(r"event=['\"]([^=]* [^=]* [^=]* .*) execution_id='([^']+)'", line)
         if found and outcome.is_one_story(found[2]) and not _has_changed(history, found[2]):
             history.violate("correct code is warned of", found[1], found[2])
+
+
+def check_questions(outcome: Outcome, history: History) -> None:
+    """No person has to decide about steps of code that has not changed."""
+    for command in history.requested("suspension.create_waitpoint"):
+        run = command.execution_id
+        if command.key.endswith(QUESTION) and outcome.is_one_story(run) and not _has_changed(history, run):
+            history.violate("correct code stops for a question", command, run)
 
 
 def _has_changed(history: History, run: str) -> bool:

@@ -42,6 +42,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "aside": {**_RETRIES, "queue": "side"},
     "isolated": {**_RETRIES, "process": True},
     "moved": _RETRIES,
+    "careful": {**_RETRIES, "on_changed_steps": "ask"},
     "special": {**_RETRIES, "requires": ["gpu"], "max_concurrency": 2},
 }
 RENAMED = {"moved": "moved-renamed"}
@@ -364,6 +365,8 @@ class Interpreter:
     async def do_back_off(self, item: Item) -> None:
         if History.current.count(self.ctx.execution_id, item["name"]) == 1:
             await _result(self.ctx.back_off(item["seconds"]))
+        else:  # each start has to await the same, or a cancelled call frees its number at another moment
+            await _result(self.ctx.progress(50))
 
     async def do_callback(self, item: Item) -> Any:
         """Hand a token to an outside service, which answers after a while."""
