@@ -1,0 +1,41 @@
+"""Creating the waitpoint of a task's wait. A refusal fails the run for good: each start would get the same."""
+
+from __future__ import annotations
+
+from flowfabric.client.durations import Duration, milliseconds
+from flowfabric.contract.errors import AboutChanged, InvalidInput, NotSuspendable
+from flowfabric.contract.suspension import WaitpointCreate, WaitpointInfo
+from flowfabric.worker.answers import Signers, encode_about
+from flowfabric.worker.attempt import Attempt
+from flowfabric.worker.errors import PermanentError
+from flowfabric.worker.journal import Journal
+
+
+async def create_waitpoint(
+    run: Attempt,
+    journal: Journal,
+    name: str,
+    about: object,
+    timeout: Duration | None,
+    signers: Signers | None,
+) -> WaitpointInfo:
+    """Create a waitpoint, or return the one that an earlier start has created under the name."""
+    command = WaitpointCreate(
+        **journal.fence_fields(),
+        key=name,
+        about=encode_about(name, about),
+        expires_in_ms=milliseconds(timeout, "timeout") if timeout is not None else None,
+        people=signers.people if signers is not None else (),
+        not_submitter=signers is not None and signers.not_submitter,
+    )
+    await journal.flush()  # a rerun from the previous wait finds later waitpoints by their time
+    try:
+        return await run.send(run.stores.suspension.create_waitpoint, command)
+    except AboutChanged:
+        raise PermanentError(
+            f"{name!r} asks about something else than before the task started again, and nobody has decided "
+            "about that: have a step return what it is about, or give the wait a new name",
+            category=AboutChanged.code,
+        ) from None
+    except (InvalidInput, NotSuspendable) as error:
+        raise PermanentError(error.message, category=error.code) from error
