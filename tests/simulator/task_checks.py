@@ -139,10 +139,10 @@ def check_timeouts(outcome: Outcome, history: History) -> None:
 
 
 def check_suspensions(outcome: Outcome, history: History) -> None:
-    """A suspended task waits for each of its open waits, unless a budget has stopped it."""
+    """A suspended task waits for each of its open waits, unless a question has stopped it."""
     for note in history.notes["suspends"]:
         keys = keys_of(note.condition)
-        if note.name not in keys and not any(key.startswith("budget") for key in keys):
+        if note.name not in keys and not any(key.startswith("budget") or QUESTION in key for key in keys):
             history.violate("a suspension leaves out a wait", note, note.run)
 
 
@@ -246,7 +246,12 @@ def check_versions(outcome: Outcome, history: History) -> None:
     # A revocation may hit the lease of another version before the store has taken it back.
     revoked = {command.execution_id for command in history.requested("lease.revoke")}
     for note in history.notes["start"]:
-        if not note.is_past and note.t < min(well_until, outcome.leased_at[note.run].get(note.epoch, 0) + 1):
+        is_anywhere = note.kind != "special"  # the old version may have no worker with its capability
+        if (
+            is_anywhere
+            and not note.is_past
+            and note.t < min(well_until, outcome.leased_at[note.run].get(note.epoch, 0) + 1)
+        ):
             starts[note.run].append(note)
     for at, name, command in history.requests:
         if name == "lease.claim":
