@@ -195,6 +195,48 @@ async def test_the_next_try_repeats_only_the_inner_step_that_failed(ff: Lab, bac
     assert happened == ["pay", "mail", "mail"]
 
 
+async def give_back(booking: str) -> None:
+    happened.append(f"back {booking}")
+
+
+@app.task
+async def books_in_tries(ctx: Context, backoff: str) -> None:
+    async def book() -> None:
+        happened.append("book")
+        await ctx.undo("book", give_back, "key")
+        await ctx.undo("book", give_back, str(happened.count("book")))
+        raise ConnectionError
+
+    await ctx.using(retries=1, backoff=backoff).step("book", book)
+
+
+@pytest.mark.parametrize("backoff", ["0s", "1h"])
+async def test_the_registrations_of_each_try_are_undone_once(ff: Lab, backoff) -> None:
+    with pytest.raises(TaskFailed):
+        await (await ff.submit(books_in_tries, backoff)).result()
+    assert happened == ["book", "book", "back 2", "back 1", "back key"]
+
+
+@app.task
+async def books_inside(ctx: Context) -> None:
+    async def outer() -> None:
+        await ctx.step("ask", note, "ask")
+        await ctx.undo("book", give_back, await ctx.step("book", note, "book"))
+
+    await ctx.step("outermost", lambda: ctx.step("outer", outer))
+    if "back book" not in happened:
+        raise PermanentError("no visa")
+
+
+async def test_a_rerun_repeats_an_undone_inner_step(ff: Lab) -> None:
+    run = await ff.submit(books_inside)
+    with pytest.raises(TaskFailed):
+        await run.result()
+    await ff.client.run(run.id).rerun()
+    await run.result()
+    assert happened == ["ask", "book", "back book", "book"]
+
+
 async def release() -> None:
     """Undo a step."""
 

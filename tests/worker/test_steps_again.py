@@ -270,6 +270,29 @@ async def test_a_former_time_limit_fails_one_attempt_only(ff) -> None:
 
 
 @app.task
+async def fails_at_first(item: int) -> int:
+    ran[f"item {item}"] += 1
+    if item and ran[f"item {item}"] == 1:
+        raise ConnectionError
+    return item
+
+
+@app.task(retries=1, backoff="1s")
+async def maps(ctx: Context) -> list[bool]:
+    found = await ctx.map(fails_at_first, [0, 1], return_exceptions=True)
+    await ctx.step("goes on", succeeds)
+    if ctx.attempt == 0:
+        raise ConnectionError
+    return [isinstance(each, StepFailed) for each in found]
+
+
+@pytest.mark.parametrize("room", [0, 1_000])
+async def test_outcomes_are_final_also_if_they_are_not_stored(ff, monkeypatch, room) -> None:
+    monkeypatch.setattr(calls, "KEPT_BYTES_MAX", room)
+    assert await (await ff.submit(maps)).result() == [False, True]
+
+
+@app.task
 async def slow_when_rerun(ctx: Context) -> int:
     ran["called"] += 1
     await asyncio.sleep(60 * (ran["called"] - 1))  # sleeps: by virtual time

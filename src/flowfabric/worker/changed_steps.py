@@ -105,7 +105,7 @@ def _name_in(steps: Steps, kept: StoredJournal, name: str, formerly: Sequence[st
     for former in formerly:
         known = kept.steps.get(former)
         is_undone = known is not None and undone is not None and undone.covers(known)
-        is_begun = is_stored(steps, kept, former) or short_name(former) in kept.names_to_undo
+        is_begun = is_stored(steps, kept, former) or short_name(former) in kept.undos_by_name
         if is_begun and not is_undone and former not in steps.names:
             steps.renamed[name] = former
             return former
