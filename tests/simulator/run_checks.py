@@ -137,7 +137,7 @@ def check_values(outcome: Outcome, history: History) -> None:
             continue
         latest[note.run, note.name, note.life] = note
         # A failure is final only once the task has gone on; else the next attempt tries again, as after a delay.
-        is_again = was.attempt != note.attempt or (was.run, was.start) in delayed
+        is_again = was.attempt != note.attempt or (was.run, was.start) in delayed or was.is_in_step
         is_open = "failed" in str(was.value) and is_again
         if was.value != note.value and not was.name.startswith(WITHOUT_TIMERS):
             is_open = is_open or not _has_gone_on(history, was)

@@ -21,8 +21,11 @@ from tests.simulator.tasks import RENAMED
 
 QUESTION = ": new or renamed"
 HARMLESS_FAULTS = ("lost_wakeups", "wrong_worker_clock", "new_key")
-UNPINNING_FAULTS = ("freeze_worker", "cut_worker", "kill_server", "freeze_server", "failover", *CLOCK_FAULTS)
-"""A live worker may seem dead, or a server may stop between a lease and taking it back."""
+UNPINNING_FAULTS = (
+    *("freeze_worker", "cut_worker", "kill_server", "freeze_server", "failover", "unknown_commits"),
+    *CLOCK_FAULTS,
+)
+"""A live worker may seem dead, or a server may stop or fail between a lease and taking it back."""
 STEP_ERRORS = {
     "ConnectionError",
     "StepFailed",
@@ -243,8 +246,9 @@ def check_versions(outcome: Outcome, history: History) -> None:
         return
     well_until = min((each.began for each in history.faults if each.name in UNPINNING_FAULTS), default=NEVER)
     starts, claims = defaultdict(list), defaultdict(list)
-    # A revocation may hit the lease of another version before the store has taken it back.
-    revoked = {command.execution_id for command in history.requested("lease.revoke")}
+    # An operator may hit the lease of another version before the store has taken it back.
+    ended = history.requested("lease.revoke", "execution.fail")
+    revoked = {command.execution_id for command in ended if getattr(command, "fence", None) is None}
     for note in history.notes["start"]:
         is_anywhere = note.kind != "special"  # the old version may have no worker with its capability
         if (

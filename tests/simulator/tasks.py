@@ -164,7 +164,7 @@ class Interpreter:
                 self.note("suspends", name=item["name"], condition=pause.suspend.condition)
             raise
         if "may_be_cut" not in item:
-            self.note("got", name=item["name"], value=value)
+            self.note("got", name=item["name"], value=value, is_in_step=self.ctx.is_in_step)
         return value
 
     def _start(self, item: Item) -> asyncio.Task[Any]:
@@ -422,7 +422,7 @@ class Interpreter:
             except SignalTimeout:
                 messages.append("late")
         if "anew" in item and self.life == 0:  # the conversation goes on in the next life
-            self.note("got", name=item["name"], value=messages)
+            self.note("got", name=item["name"], value=messages, is_in_step=False)
             await _result(self.ctx.begin_anew(plan=[item, *self.rest], tenant=self.tenant, life=1))
         return messages
 
