@@ -116,6 +116,8 @@ def check_histories(outcome: Outcome, history: History) -> None:
         ):
             continue
         verdict = play_apart(note.history, task)
+        if history.counts[note.run, "note fails"] and "cannot be undone" in verdict.message:
+            continue  # the play ends with the task, before a branch that was left behind registers
         if verdict.outcome != "goes_on" and not any(each in verdict.message for each in OWN_FAILURES):
             history.violate("check has a finding for the same code", (verdict, note.t), note.run)
 

@@ -19,7 +19,7 @@ from flowfabric.worker.journal import Journal, StoredJournal
 from flowfabric.worker.raised import failure_behind
 from flowfabric.worker.replay.sequencer import Sequencer
 from flowfabric.worker.replay.timers import Timer, timer_behind
-from flowfabric.worker.step_records import StepFailed, TooLateAgain
+from flowfabric.worker.step_records import StepFailed, TooLateAgain, is_given_up
 
 
 class _UnsavedFailure(msgspec.Struct, eq=False):
@@ -117,6 +117,8 @@ class Failures:
         for each in unsaved:
             self._sequencer.causes.append((each.error, each.name))
             if each.name not in kept.steps:
+                if is_given_up(each.name):  # it is forgotten with its timer
+                    self._sequencer.open_entries.append(each.name)
                 self._saving = self._sequencer.store(each.describe(), is_event=is_event)
                 self._saving.add_done_callback(drop_error)
 
