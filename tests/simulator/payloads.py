@@ -10,7 +10,7 @@ from collections.abc import AsyncIterable, AsyncIterator
 from typing import Any
 
 from flowfabric.contract.errors import Unavailable
-from flowfabric.payloads import keys, settings
+from flowfabric.payloads import keys, settings, stores  # noqa: F401 -- faults are planted in imported modules
 from tests.simulator.loop import PROCESS, pause
 
 LATENCY_S = 0.002

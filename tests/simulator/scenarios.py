@@ -37,7 +37,7 @@ FREQUENT = {
     "watch": 3,
     "save_history": 5,
 }
-EXPOSED = {"deploy": [*RENAMED], "canary": ["careful"], "lossy_network": ["paid"]}
+EXPOSED = {"deploy": [*RENAMED], "canary": ["careful", *RENAMED], "lossy_network": ["paid"]}
 """Tasks that a scenario with such a fault has more of."""
 FAULT_OF_SETUP = {
     "versions": ("canary", 10),
@@ -73,7 +73,7 @@ def draw(seed: str) -> list[Event]:
             _on_namespace(chance, operations, chance.choice(namespaces)) for _ in range(chance.randint(1, 7))
         ]
     if chance.random() < 0.85:
-        events += faults
+        events += [*faults, *_into_faults(seed, faults, items)]
     setups = [
         (0.25, {"servers": 1}),  # no other server's writes cover up a lost wake-up
         (0.3, {"versions": True}),
@@ -91,6 +91,25 @@ def draw(seed: str) -> list[Event]:
         if any(setup in each for each in events):
             event = {"act": "fault", "fault": fault, "t": chance.randrange(within_s), "x": 0}
             events.append(event | {"seconds": chance.choice([0.2, 3, 8])})
+    return events
+
+
+def _into_faults(seed: str, faults: list[Event], items: list[str]) -> list[Event]:
+    """Return a call of an exposed task for each of the first faults that have any, made just as the fault begins."""
+    events = []
+    for number, fault in enumerate([each for each in faults if each["fault"] in EXPOSED][:3]):
+        drawer = _Drawer(random.Random(f"{seed}/exposed/{number}"), EXPOSED[fault["fault"]], items)
+        call = drawer.item("call", "0", 1)
+        if call["kinds"][0] == "paid":
+            call["plans"] = [[drawer.item("spend", f"0.{n}", 2) for n in range(3)] for _ in call["plans"]]
+        event = {
+            "act": "submit",
+            "id": f"e{number}",
+            "namespace": "default",
+            "kind": "retried",
+            "plan": [call],
+        }
+        events.append(event | {"t": max(0, fault["t"] - 0.1)})
     return events
 
 

@@ -193,7 +193,12 @@ def check_errors(outcome: Outcome, history: History) -> None:
 
 def _is_dropped(history: History, note: Any) -> bool:
     """Whether a worker knew by then that the lease was lost. It gives up repeating a call at that point."""
-    return any(
+    is_refused = any(
+        isinstance(call.reply, Refused) and call.ended <= note.t
+        for call in history.called("lease.renew")
+        if (call.command.execution_id, call.command.fence.lease_epoch) == (note.run, note.epoch)
+    )
+    return is_refused or any(
         -1 < at - note.t < 0.01 and "attempt_dropped" in line and note.run in line
         for at, line in history.lines
     )
@@ -228,7 +233,7 @@ def check_questions(outcome: Outcome, history: History) -> None:
 
 
 def _has_changed(history: History, run: str) -> bool:
-    """Whether a run's code took another way: by a new version, or by an error outside of steps."""
+    """Whether a run's code took another way: by a new version, or by an error of a branch outside of steps."""
     versions = {note.version for note in history.notes["changes"] if note.run == run}
     return len(versions) > 1 or history.counts[run, "note fails"] > 0
 

@@ -496,7 +496,8 @@ class Interpreter:
         if "times" not in item:
             raise PermanentError("it cannot be done")
         if self.ctx.retry_count < item["times"]:
-            self.note("fails")
+            if not self.is_plain and asyncio.current_task() is not self.ctx._run.own_task:
+                self.note("fails")
             raise ConnectionError("not yet")
 
     async def do_anew(self, item: Item) -> None:
