@@ -145,8 +145,8 @@ class Clients:
 
     async def _submit_workflow(self, event: dict[str, Any]) -> None:
         app = tasks.app(1)
-        limits = {name: event[name] for name in ("quota", "budget") if name in event}
-        flow, simple, task = app.workflow("workflow", **limits), app.tasks["simple"], app.tasks[event["kind"]]
+        flow = app.workflow("workflow", quota=event.get("quota"))
+        simple, task = app.tasks["simple"], app.tasks[event["kind"]]
         parts = [flow.add(task.using(name=f"part{n}"), plan=plan) for n, plan in enumerate(event["plans"])]
         joined: Any = [part.result for part in parts]
         match event["join"]:

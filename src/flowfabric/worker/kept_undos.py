@@ -65,9 +65,9 @@ def keep(undo: Undo) -> Payload:
     return Payload(msgspec.json.encode(UndoEntry(undo.name, where, arguments)), JSON_CONTENT_TYPE)
 
 
-def can_be_kept(undo: Undo) -> bool:
-    """Say whether the journal alone is enough to undo a step."""
-    return bytes(read(keep(undo)).arguments) != bytes(_UNKNOWN)
+def is_complete(payload: Payload) -> bool:
+    """Say whether an encoded registration alone is enough to undo its step."""
+    return bytes(read(payload).arguments) != bytes(_UNKNOWN)
 
 
 def read(payload: Payload) -> UndoEntry:
