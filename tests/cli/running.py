@@ -9,7 +9,8 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -57,6 +58,14 @@ def environment(more: dict[str, str] | None = None) -> dict[str, str]:
         if name in (BINARY, BINARIES) or not name.startswith(("FF_", "FLOWFABRIC_", "NO_COLOR"))
     }
     return {**kept, "COLUMNS": "200", **(more or {})}
+
+
+def wait_until(is_so: Callable[[], bool], what: str) -> None:
+    """Look until something is so, or fail."""
+    until = time.monotonic() + TIMEOUT_S
+    while not is_so():
+        assert time.monotonic() < until, f"not within {TIMEOUT_S} s: {what}"
+        time.sleep(0.05)  # sleeps: another process is to do something
 
 
 @dataclass(frozen=True)

@@ -7,14 +7,13 @@ import os
 import pty
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.cli.running import Dev, answer, dev, environment, flowfabric
+from tests.cli.running import Dev, answer, dev, environment, flowfabric, wait_until
 
 APP = """
 import asyncio
@@ -91,8 +90,7 @@ def slow(shop: Dev) -> str:
     for name in ("go", "go.begun"):
         (shop.folder / name).unlink(missing_ok=True)
     run = submit(shop, SLOW)
-    while not (shop.folder / "go.begun").exists():
-        time.sleep(0.01)  # sleeps: a worker writes a file
+    wait_until((shop.folder / "go.begun").exists, "the first member runs")
     return run
 
 
@@ -399,8 +397,7 @@ def test_a_run_that_waits_for_its_calls(shop: Dev) -> None:
     """It asks nobody for anything: no list of approvals has it, and nobody is told to send it a signal."""
     (shop.folder / "call").unlink(missing_ok=True)
     run = flowfabric("submit", "ask", "--input", '{"name": "call"}', cwd=shop.folder).stdout.strip()[-36:][:8]
-    while not (shop.folder / "call.begun").exists():
-        time.sleep(0.01)  # sleeps: a worker writes a file
+    wait_until((shop.folder / "call.begun").exists, "the called task runs")
     shown = flowfabric("describe", run, cwd=shop.folder).stdout
     assert "it waits for what it has called: until" in shown and "flowfabric signal" not in shown
     assert answer("approvals", cwd=shop.folder)["approvals"] == []

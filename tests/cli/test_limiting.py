@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -10,7 +11,7 @@ import pytest
 from flowfabric.cli.describing import at_limit
 from flowfabric.contract.limit import Held
 from flowfabric.contract.limit_words import describe_hold
-from tests.cli.running import Dev, answer, flowfabric
+from tests.cli.running import Dev, answer, flowfabric, wait_until
 
 
 def test_a_budget_from_its_making_to_its_reset(running: Dev) -> None:
@@ -42,8 +43,9 @@ def test_a_lane_is_limited(running: Dev) -> None:
     assert (limited["quota_id"], limited["max_running"]) == ("lane:default", 0)
     try:
         made = answer("submit", "greet", "-i", '{"name": "x"}', cwd=running.folder)
-        shown = flowfabric("describe", made["execution_id"][-36:][:8], cwd=running.folder).stdout
-        assert "quota lane:default lets nothing run" in shown
+        describe = partial(flowfabric, "describe", made["execution_id"][-36:][:8], cwd=running.folder)
+        # A claim leases the run for a moment before the limit denies it.
+        wait_until(lambda: "quota lane:default lets nothing run" in describe().stdout, "the run is held back")
     finally:
         raised = answer(
             "lane", "limit", "default", "--max-running", "50", "--rate", "900/s", cwd=running.folder

@@ -19,8 +19,8 @@ import pytest
 
 from flowfabric.provision.postgres import BINARIES, PostgresServer
 from flowfabric.provision.valkey import BINARY, ValkeyServer
-from tests.cli.running import APP, TIMEOUT_S, Dev, answer, dev, environment, flowfabric
-from tests.cli.test_processes import PATIENCE_S, wait_until
+from tests.cli.running import APP, TIMEOUT_S, Dev, answer, dev, environment, flowfabric, wait_until
+from tests.cli.test_processes import PATIENCE_S
 from tests.provision.test_processes import is_alive, wait_gone
 
 PASSWORD = "very secret: 100%"

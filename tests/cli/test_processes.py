@@ -9,8 +9,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -18,17 +16,9 @@ import pytest
 import flowfabric as flowfabric_package
 from flowfabric.cli.source import AppSource, Watch
 from flowfabric.worker.loading import AppBroken
-from tests.cli.running import APP, Dev, answer, dev, environment, flowfabric
+from tests.cli.running import APP, Dev, answer, dev, environment, flowfabric, wait_until
 
 PATIENCE_S = 60.0
-
-
-def wait_until(is_so: Callable[[], bool], what: str) -> None:
-    """Look until something is so, or fail."""
-    until = time.monotonic() + PATIENCE_S
-    while not is_so():
-        assert time.monotonic() < until, f"not within {PATIENCE_S} s: {what}"
-        time.sleep(0.05)  # sleeps: another process is to do something
 
 
 def log_of(found: Dev) -> str:
