@@ -290,6 +290,7 @@ async def test_a_submit_of_unknown_outcome_can_be_repeated(proxy: CuttingProxy, 
     with pytest.raises(OutcomeUnknown) as caught:
         await client.submit("count")
     proxy.heal()
+    client = Client(connect())
     again = await client.submit("count", execution_id=str(caught.value.details["execution_id"]))
     assert again.duplicate
     assert [info.execution_id async for info in client.list()] == [again.id]
@@ -322,6 +323,7 @@ async def test_what_was_left_of_a_batch_can_be_repeated(
     with pytest.raises(SubmitManyFailed, match="4 of 6") as caught:
         await client.submit_many("count", batch, keys=keys, chunk=2, progress=begin_to_cut)
     proxy.heal()
+    client = Client(connect())
     assert [run is None for run in caught.value.runs] == [False] * 2 + [True] * 4
     (error,) = caught.value.exceptions
     assert isinstance(error, Unavailable)
