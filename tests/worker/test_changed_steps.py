@@ -138,6 +138,49 @@ async def test_a_renamed_step_without_a_result_is_undone_once(rig: Rig) -> None:
     assert done == {"pay": 1, "back all": 1}
 
 
+def paying(*names: str) -> App:
+    """Make a version that asks about changes; a step named `flaky` succeeds at its second try."""
+    app = App("shop")
+
+    def try_to_pay(name: str) -> None:
+        pay(name)
+        if (name, done[name]) == ("flaky", 1):
+            raise ConnectionError
+
+    @app.task(on_changed_steps="ask")
+    async def refund(ctx: Context) -> None:
+        for name in names:
+            await ctx.using(retries=1, backoff="1ms").step(name, try_to_pay, name)
+        await ctx.wait_for_signal("review")
+
+    return app
+
+
+async def questioned(rig: Rig, new: str) -> Any:
+    """Return a run with the steps `a` and `b` that waits for a decision about a new one."""
+    run = await begun(rig, paying("a", "b"))
+    async with Worker(rig.stores, paying(new)):
+        await rig.answer(run, "review", b"1")
+        await rig.until_state(run, PublicState.SUSPENDED)
+    await rig.answer(run, f"{new}: new or renamed", name="rejected")
+    return run
+
+
+async def test_a_later_try_of_a_new_step_is_no_renaming(rig: Rig) -> None:
+    run = await questioned(rig, "flaky")
+    async with Worker(rig.stores, paying("flaky")):
+        await rig.until_state(run, PublicState.COMPLETED)
+    assert done == {"a": 1, "b": 1, "flaky": 2}
+
+
+async def test_a_question_does_not_turn_to_another_step(rig: Rig) -> None:
+    """The next version has `a` again, so `b` is the first step that is left."""
+    run = await questioned(rig, "new")
+    async with Worker(rig.stores, paying("a", "new")):
+        await rig.until_state(run, PublicState.COMPLETED)
+    assert done == {"a": 1, "b": 1, "new": 1}
+
+
 @pytest.mark.parametrize("decision", ["approved", "rejected"])
 async def test_a_person_decides_about_a_changed_step(
     rig: Rig, monkeypatch: pytest.MonkeyPatch, decision: Literal["approved", "rejected"]

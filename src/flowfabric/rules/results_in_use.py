@@ -1,6 +1,6 @@
 """A member is not rerun while its result is in the input of a run that is under way.
 
-An input is put together at each start. The dependent would go on with the new result beside its old steps and approvals.
+Each start puts the input together anew. The dependent would get the new result beside its old steps and approvals.
 """
 
 from __future__ import annotations

@@ -35,6 +35,7 @@ Names = str | Sequence[str]
 VARIABLE: Final = "FLOWFABRIC_ON_CHANGED_STEPS"
 _QUESTION: Final = ": new or renamed"
 _FORMER: Final = ": formerly"
+_SUSPECT: Final = ": perhaps"
 _NAME_BYTES_MAX: Final = limits.WAITPOINT_KEY_BYTES_MAX - len(_QUESTION)
 
 
@@ -171,7 +172,20 @@ def _is_handlers(step: StepInfo) -> bool:
     return not (step.is_note or is_ours or is_budget_question(name))
 
 
-async def asks_later(steps: Steps) -> bool:
+async def suspect_of(steps: Steps, name: str) -> str | None:
+    """Return the step that a new one may be a renaming of. It is stored, so that each start asks the same question."""
+    stored, entry = (await steps.journal.read()).steps, _beside(name, _SUSPECT)
+    if entry in stored:
+        former = msgspec.json.decode(stored[entry].payload.data, type=str)
+        return former if former in stored and not steps.was_requested(tried_name(former)) else None
+    left = left_of(steps)
+    if not left or await _asks_later(steps):
+        return None
+    await steps.note(entry, left[0])
+    return left[0]
+
+
+async def _asks_later(steps: Steps) -> bool:
     """Say whether the task would still ask for all that the run has done: then the new step is only one more."""
     # Imported here because it tries tasks out, and so needs what runs them.
     from flowfabric.worker.history import read_history  # noqa: PLC0415

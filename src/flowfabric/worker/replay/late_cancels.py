@@ -1,0 +1,53 @@
+"""A cancel of a task that waits for a stored result is put off: the handler got that result before.
+
+The cancel takes effect when the task begins something new, or after `CANCELS_WITHIN_S`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+from weakref import WeakSet
+
+from flowfabric.contract.step import StepInfo
+from flowfabric.worker.replay.first import is_in_branch
+from flowfabric.worker.replay.sequencer import Sequencer, stored_turn
+
+CANCELS_WITHIN_S: Final = 1.0
+"""How much later than before a handler may cancel the same step again."""
+
+
+class LateCancels:
+    """The tasks of one start of a handler whose cancel is put off."""
+
+    def __init__(self, sequencer: Sequencer) -> None:
+        self._sequencer: Final = sequencer
+        self._tasks: Final[WeakSet[asyncio.Task[Any]]] = WeakSet()
+
+    async def wait_for_stored(self, step: StepInfo) -> None:
+        """Wait for the turn of a stored result, also through a cancel."""
+        while True:
+            try:
+                return await self._sequencer.wait(step.name, stored_turn(step), step.number)
+            except asyncio.CancelledError:
+                task = asyncio.current_task()
+                if task is None or self._sequencer.is_ending or is_in_branch():
+                    raise
+                self._tasks.add(task)
+                task.get_loop().call_later(CANCELS_WITHIN_S, self._cancel_again, task)
+
+    def raise_if_cancelled(self) -> None:
+        """Raise the cancel of the current task, if one is put off."""
+        if self._tasks and self._take(asyncio.current_task()):
+            raise asyncio.CancelledError
+
+    def _cancel_again(self, task: asyncio.Task[Any]) -> None:
+        if self._take(task):
+            task.uncancel()
+            task.cancel()
+
+    def _take(self, task: asyncio.Task[Any] | None) -> bool:
+        if task is None or task not in self._tasks:
+            return False
+        self._tasks.discard(task)
+        return task.cancelling() > 0
