@@ -119,7 +119,10 @@ class LargeValues:
             raise Corrupt(f"a value of {reference.run} was changed in {self.storage}")
 
     def _refer(self, run: ExecutionId, digest: str, size: int, content_type: str) -> Reference:
-        reference = Reference(run=run, digest=digest, bytes=size, type=content_type)
+        reference = Reference(run=run, digest=digest, bytes=size)
+        # msgspec omits a default only if it is the same object, and equal values need equal references.
+        if content_type != reference.type:
+            reference = replace(reference, type=content_type)
         if self._keys is None:
             return reference
         key = self._keys.of(run)
