@@ -16,7 +16,7 @@ import msgspec
 
 from flowfabric.contract import ids, limits
 from flowfabric.contract.backend import Stores
-from flowfabric.contract.errors import InvalidOffset, Refused
+from flowfabric.contract.errors import ExecutionNotFound, InvalidOffset, Refused
 from flowfabric.contract.execution import ExecutionReadState
 from flowfabric.contract.flow import FlowListMembers, MemberInfo
 from flowfabric.contract.ids import ExecutionId
@@ -231,9 +231,10 @@ class Family(Generic[FrameT]):
         streams: list[AsyncGenerator[FrameT]] = []
 
         async def advance(number: int) -> None:
-            async for frame in streams[number]:
-                heapq.heappush(heads, (frame.at_ms, number, frame))
-                return
+            with self._until_removed(relatives[number]):
+                async for frame in streams[number]:
+                    heapq.heappush(heads, (frame.at_ms, number, frame))
+                    return
             if relatives[number].completed_at_ms is not None:
                 await self._end(relatives[number])
 
@@ -293,9 +294,14 @@ class Family(Generic[FrameT]):
         """Pass on what a run writes from where it has been read to."""
         run = relative.execution_id
         async with self._slots, aclosing(self._read(relative, self._places[run], follow)) as frames:
-            async for frame in frames:
-                await self._found.put((relative, frame))
-                self._places[run] = frame.cursor
+            with self._until_removed(relative):
+                async for frame in frames:
+                    await self._found.put((relative, frame))
+                    self._places[run] = frame.cursor
+
+    def _until_removed(self, relative: Relative) -> suppress:
+        """End the stream of a called run quietly when retention removes that run."""
+        return suppress() if relative is self._root else suppress(ExecutionNotFound)
 
     async def _look_for(self, above: Relative) -> AsyncGenerator[Relative]:
         """Yield a run and what it has called, at any depth, but for what undoes its deeds."""
