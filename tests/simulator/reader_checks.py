@@ -53,7 +53,8 @@ def check_logs(outcome: Outcome, history: History) -> None:
     for run_id, run in outcome.runs.items():
         last = run.attempts[-1].attempt_index if run.attempts else 0
         is_plain = history.counts[run_id, "note returns"] and not history.counts[run_id, "note delays"]
-        if run.state == "completed" and logged[run_id, last] and is_plain and outcome.is_one_story(run_id):
+        is_own_end = run.state == "completed" and BY_OPERATOR not in str(run.result)
+        if is_own_end and logged[run_id, last] and is_plain and outcome.is_one_story(run_id):
             stored = [line.text for line in run.lines if line.attempt_index == last and line.level == "info"]
             if sorted(stored) != sorted(logged[run_id, last]):
                 history.violate("the log is not the task's", (stored, logged[run_id, last]), run_id)
