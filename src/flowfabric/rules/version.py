@@ -134,6 +134,16 @@ def last_runner(events: Sequence[LeaseEvent], lease: Lease) -> WorkerInstance | 
     return None
 
 
+def needs_reading(fleet: Fleet, lease: Lease, claimer: str, owner: str | None) -> bool:
+    """Say whether the fleet has to be read again before a lease is placed.
+
+    Only a reading from after the lease proves that a version is gone. A run from a track means that tracks have new
+    numbers: two processes with different readings would move it back and forth.
+    """
+    is_other = owner not in (None, claimer)
+    return is_other and (owner not in fleet.takers(lease) or _BEFORE_TRACK in lease.route)
+
+
 def place(fleet: Fleet, lease: Lease, claimer: str, owner: str | None) -> Elsewhere | None:
     """Return where a run of the version `owner` waits instead; None: the claimer's version runs it."""
     if owner == claimer:

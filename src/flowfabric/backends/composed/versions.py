@@ -126,9 +126,8 @@ class Versions:
         try:
             origins = await asyncio.gather(*map(self._origin, leases))
             fleet = (await self._fleet(namespace, version)).fleet
-            # Only a reading from after the lease proves that a version is gone.
             if any(
-                origin.owner not in (None, version) and origin.owner not in fleet.takers(lease)
+                rules.needs_reading(fleet, lease, version, origin.owner)
                 for lease, origin in zip(leases, origins, strict=True)
             ):
                 fleet = (await self._read_fleet(namespace, version, has_others=True)).fleet
