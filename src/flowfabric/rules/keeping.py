@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from flowfabric.contract import limits
-from flowfabric.rules.due_between import is_flow
+from flowfabric.rules.due_between import is_flow, keeps_children
 from flowfabric.rules.view import Subject, View
 
 
@@ -38,7 +38,8 @@ def _to_undo_until_ms(view: View, subject: Subject, parent: Subject) -> int:
     below, above = subject, parent
     while is_flow(above) or above.has_succeeded:
         caller = view.parent(above)
-        if caller is None or (below.relations.outlives and above.has_succeeded):
+        # A task that was rerun passes no undoing on to its former calls.
+        if caller is None or not keeps_children(above) or (below.relations.outlives and above.has_succeeded):
             return 0
         below, above = above, caller
     return view.now_ms + limits.RETENTION_TO_UNDO_MS if above.is_ended else limits.TIMESTAMP_MAX_MS

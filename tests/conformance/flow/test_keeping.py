@@ -7,7 +7,7 @@ import pytest
 from flowfabric.contract.errors import ExecutionNotFound
 from flowfabric.contract.relations import UNDOES_TAG
 from flowfabric.contract.states import FailureClass, PublicState
-from tests.conformance.flow.building import flow_id, ids_of, member, state
+from tests.conformance.flow.building import flow_id, ids_of, member, run, state
 from tests.conformance.world import World, policy
 
 SHORT = policy(retention_ms=1_000)
@@ -134,3 +134,26 @@ async def test_a_call_of_a_call_is_there_to_be_undone(world: World) -> None:
     await world.advance(2_000)
     for each in (last, between):
         await world.refused(ExecutionNotFound, world.execution.describe(each.execution_id))
+
+
+@pytest.mark.parametrize(
+    "members", [(member("d"),), (member("d"), member("e", "d"))], ids=["task", "workflow"]
+)
+async def test_calls_before_a_rerun_go(world: World, members) -> None:
+    """The rerun of a task in between has nothing to undo, so no later end comes by its former calls."""
+    caller = await world.leased()
+    await world.flow.call(caller, name="c", members=(member("c"),))
+    between = await world.claim_one()
+    await world.flow.call(between, name="d", members=members)
+    last = await world.claim_one()
+    await world.flow.call(last, name="undo", members=(member("u"),), undoes=True)
+    await world.execution.complete(last)
+    await run(world)
+    await world.execution.complete(between)
+    await world.advance(0)
+    await world.execution.replay(between.execution_id)
+    assert await run(world) == ["c"]
+    await world.execution.complete(caller)
+    for _ in range(3):
+        await world.advance(MONTH_MS)
+    await world.refused(ExecutionNotFound, world.execution.describe(last.execution_id))
