@@ -13,6 +13,7 @@ from flowfabric.contract.conditions import keys_of
 from flowfabric.contract.errors import Refused, Unavailable
 from flowfabric.contract.relations import UNDOES_TAG
 from flowfabric.payloads.settings import KEYS
+from flowfabric.worker.step_records import name_inside
 from tests.simulator.clients import BY_OPERATOR
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS
@@ -220,8 +221,17 @@ def check_warnings(outcome: Outcome, history: History) -> None:
     """Correct code is not warned of. Events of the worker's own have names, and warnings about code are sentences."""
     for line in history.warnings:
         found = re.search(r"event=['\"]([^=]* [^=]* [^=]* .*) execution_id='([^']+)'", line)
-        if found and outcome.is_one_story(found[2]) and not _has_changed(history, found[2]):
+        if not found or not outcome.is_one_story(found[2]) or _has_changed(history, found[2]):
+            continue
+        if not _is_left_by_gather(history, found[2], found[1]):
             history.violate("correct code is warned of", found[1], found[2])
+
+
+def _is_left_by_gather(history: History, run: str, warning: str) -> bool:
+    """Whether a warning is of an inner step that runs on, as `gather` lets it after the failure of another."""
+    left = re.search(r'\("([^"]+)"\) had not ended when the task returned', warning)
+    stores = (each for each in history.requested("step.store") if each.execution_id == run)
+    return bool(left) and any(step.name == name_inside(left[1]) for each in stores for step in each.steps)
 
 
 def check_questions(outcome: Outcome, history: History) -> None:
