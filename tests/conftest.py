@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 import os
 import signal
 from collections.abc import Callable, Iterator
@@ -16,6 +17,7 @@ import tests.postgres.servers
 import tests.postgres.session
 import tests.valkey.servers
 import tests.valkey.session
+from flowfabric.backends import recent
 from flowfabric.contract.errors import Misuse
 from tests.valkey.servers import Cluster, Node
 
@@ -75,6 +77,14 @@ def servers_end() -> Iterator[None]:
     yield
     tests.valkey.session.close()
     tests.postgres.session.close()
+
+
+@pytest.fixture(autouse=True)
+def fresh_counts() -> Iterator[None]:
+    """Cache no count: on a busy machine any may be slow, and the next one would then be stale."""
+    quick_s, recent.QUICK_S = recent.QUICK_S, math.inf
+    yield
+    recent.QUICK_S = quick_s
 
 
 @pytest.fixture

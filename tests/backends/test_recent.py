@@ -11,6 +11,11 @@ from flowfabric.backends.recent import Recent
 from flowfabric.contract.errors import Unavailable
 
 
+@pytest.fixture
+def fresh_counts() -> None:
+    """Leave the cache as it is in the product."""
+
+
 class Slow:
     """Counts how often it is asked; an answer takes as long as it is told, on the loop's clock."""
 

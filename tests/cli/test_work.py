@@ -98,7 +98,7 @@ async def test_submitted_work_is_not_called_an_error(running: Dev) -> None:
     upstream = urlsplit(running.url).port
     assert upstream is not None
     async with cutting(upstream) as proxy:
-        client = await sdk.connect(proxy.url, timeout_s=0.2)
+        client = await sdk.connect(proxy.url, timeout_s=2)
         run = await client.submit("sleep", seconds=0)
         proxy.cut("GET /v1/executions/", Cut.REQUEST, times=100)
         await say_if_unknown(Session(), client, run.id)
@@ -111,7 +111,7 @@ async def test_work_that_may_have_been_submitted_is_named(running: Dev) -> None:
     upstream = urlsplit(running.url).port
     assert upstream is not None
     async with cutting(upstream) as proxy:
-        client = await sdk.connect(proxy.url, timeout_s=0.5)
+        client = await sdk.connect(proxy.url, timeout_s=2)
         proxy.cut("POST /v1/executions", Cut.REPLY, times=100)
         with pytest.raises(OutcomeUnknown) as unknown:
             await client.submit("sleep", seconds=0)

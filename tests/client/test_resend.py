@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from flowfabric.client import transport
 from flowfabric.client.errors import ResultTimeout, SubmitManyFailed
 from flowfabric.client.facade import Client
 from flowfabric.client.http import HttpStores
@@ -407,7 +408,7 @@ async def test_nobody_there_is_said_at_once() -> None:
 
 
 @pytest.mark.parametrize("cleans_up", [False, True])
-async def test_what_was_not_sent_is_not_unknown(cleans_up: bool) -> None:
+async def test_what_was_not_sent_is_not_unknown(cleans_up: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """A call that ends while it still connects certainly did not happen, and says so, also in a cancelled task."""
     if cleans_up:
         task = asyncio.current_task()
@@ -421,7 +422,8 @@ async def test_what_was_not_sent_is_not_unknown(cleans_up: bool) -> None:
             waiting = stack.enter_context(socket.socket())
             waiting.setblocking(False)
             waiting.connect_ex(full.getsockname())
-        stores = HttpStores(f"http://127.0.0.1:{full.getsockname()[1]}", timeout_s=0.5)
+        monkeypatch.setattr(transport, "CONNECTING_SHARE", 0.02)
+        stores = HttpStores(f"http://127.0.0.1:{full.getsockname()[1]}", timeout_s=10)
         with pytest.raises(Unavailable, match="cannot be reached in time") as caught:
             await stores.execution.replay(ExecutionReplay(execution_id=SOMEBODYS))
         assert caught.type is Unavailable

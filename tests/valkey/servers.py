@@ -197,15 +197,12 @@ class Cluster(Generic[Server]):
         try:
             with ThreadPoolExecutor(len(self.nodes)) as pool:
                 list(pool.map(ValkeyServer.start, self.nodes))
-            first, *others = self.nodes
             for epoch, node in enumerate(self.nodes, start=1):
                 node.call("CLUSTER", "SET-CONFIG-EPOCH", epoch)
-            for node in others:
-                first.call("CLUSTER", "MEET", HOST, node.port, node.bus_port)
             share = -(-SLOTS // self._primaries)
             for place, node in enumerate(self.nodes[: self._primaries]):
                 node.call("CLUSTER", "ADDSLOTSRANGE", place * share, min((place + 1) * share, SLOTS) - 1)
-            eventually(lambda: self._know_each_other(self.nodes), "all nodes know each other")
+            eventually(self._have_met, "all nodes know each other")
             for place, node in enumerate(self.nodes[self._primaries :]):
                 node.call("CLUSTER", "REPLICATE", self.identity(self.nodes[place % self._primaries]))
             self.wait_whole()
@@ -276,6 +273,15 @@ class Cluster(Generic[Server]):
         """Have a running primary join the cluster, without slots, and wait until every node can be told to use it."""
         joining.call("CLUSTER", "MEET", HOST, self.nodes[0].port, self.nodes[0].bus_port)
         eventually(lambda: self._know_each_other([joining, *self.nodes]), f"all nodes know {joining.name}")
+
+    def _have_met(self) -> bool:
+        """Introduce the nodes to the first one, again if need be: a handshake is dropped after the node timeout."""
+        first, *others = self.nodes
+        known = first.call("CLUSTER", "NODES").decode()
+        for node in others:
+            if f":{node.port}@" not in known:
+                first.call("CLUSTER", "MEET", HOST, node.port, node.bus_port)
+        return self._know_each_other(self.nodes)
 
     def _know_each_other(self, nodes: Sequence[Server]) -> bool:
         """Say whether each node has heard of every other what its role is: before that, it refuses to deal with it."""

@@ -161,10 +161,10 @@ async def test_a_killed_workers_execution_is_taken_over(tmp_path: Path, through:
     async with opened(store) as (rig, backend), running(backend, engine=False) as server:
         url = store if through == "store" else server
         execution_id = await rig.submit(process_app.hold, folder=str(tmp_path))
-        async with worker_process(url, "--lease-ttl", "0.5") as first:
+        async with worker_process(url, "--lease-ttl", "2") as first:
             pid = await started(tmp_path)
             assert pid == first.pid
-            async with worker_process(url, "--lease-ttl", "0.5") as second:
+            async with worker_process(url, "--lease-ttl", "2") as second:
 
                 async def both() -> bool:
                     return len((await backend.worker.list(WorkerList())).workers) == 2

@@ -10,7 +10,7 @@ import hiredis
 import pytest
 
 from flowfabric.backends.clock import ManualClock
-from flowfabric.backends.valkey import keys
+from flowfabric.backends.valkey import hints, keys
 from flowfabric.backends.valkey.backend import ValkeyBackend
 from flowfabric.contract import ids
 from flowfabric.contract.backend import DueKind
@@ -294,9 +294,9 @@ async def test_who_stops_reading_takes_nobody_along(single: Server) -> None:
         assert reading.cancelled() and not telling.cancelled()
 
 
-async def test_many_timers_take_few_calls(cluster: Cluster) -> None:
+async def test_many_timers_take_few_calls(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """A timer far ahead, or later than what is known of its partition, costs no call of its own, and is told."""
-
+    monkeypatch.setattr(hints, "DUE_LATER_S", 3.0)
     hinting = cluster.owner(keys.GLOBAL_SLOT)
 
     def offers() -> int:
