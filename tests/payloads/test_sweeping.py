@@ -17,6 +17,7 @@ from flowfabric.contract.errors import InvalidInput, Misuse
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.schedule import ScheduleSet, carrier_id, registry_id
 from flowfabric.engine.supervisor import Engine
+from flowfabric.payloads.large import LargeValues
 from flowfabric.payloads.settings import payload_codec
 from flowfabric.payloads.storage import Storage, folder_of
 from flowfabric.payloads.sweeping import kept_s, sweep, sweep_loop
@@ -277,6 +278,40 @@ async def test_values_stay_for_a_time_after_their_run(folder: Path, tmp_path: Pa
         os.utime(left / "gone", (time.time() - 101,) * 2)
         assert await sweep(backend, storage(), 100) == 1
         assert not left.exists()
+
+
+@pytest.mark.parametrize("is_cut", [False, True])
+async def test_a_submit_that_is_cut_off_keeps_its_input(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_cut: bool
+) -> None:
+    """A time limit ends the submit when the run exists, and before a file names that run."""
+    local, submitted = App("cut"), asyncio.Event()
+    keep = LargeValues.keep_also_for
+
+    async def keep_late(*args: Any) -> None:
+        submitted.set()
+        await (asyncio.Event().wait() if is_cut else keep(*args))
+
+    @local.task(keep="1ms")
+    async def hasty(ctx: Context) -> None:
+        submit = asyncio.create_task(ctx.submit(patient, noise(1)))
+        await (submitted.wait() if is_cut else submit)
+        submit.cancel()
+
+    @local.task(keep="1ms")
+    async def patient(ctx: Context, film: bytes) -> None:
+        await ctx.wait_for_signal("go on")
+
+    monkeypatch.setattr(LargeValues, "keep_also_for", keep_late)
+    async with working(f"sqlite:///{tmp_path / 'store.db'}", local, tmp_path) as ff:
+        backend: Any = ff.stores.inner  # pyright: ignore
+        await until_gone(await ff.submit(hasty))
+        (left,) = [ff.run(each.execution_id) async for each in ff.list()]
+        await sweep(backend, storage(), 0)
+        assert await sweep(backend, storage(), 0) == 0
+        await left.signal("go on")
+        await until_gone(left)
+        assert await sweep(backend, storage(), 0) == 1
 
 
 async def test_the_time_begins_when_the_last_run_is_gone(folder: Path, tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ import asyncio
 import heapq
 import re
 from collections.abc import AsyncGenerator, Callable, Container, Iterable, Sequence
-from contextlib import AsyncExitStack, aclosing, suppress
+from contextlib import AbstractContextManager, AsyncExitStack, aclosing, nullcontext, suppress
 from typing import Final, Generic, Protocol, TypeVar
 
 import msgspec
@@ -299,9 +299,9 @@ class Family(Generic[FrameT]):
                     await self._found.put((relative, frame))
                     self._places[run] = frame.cursor
 
-    def _until_removed(self, relative: Relative) -> suppress:
+    def _until_removed(self, relative: Relative) -> AbstractContextManager[None]:
         """End the stream of a called run quietly when retention removes that run."""
-        return suppress() if relative is self._root else suppress(ExecutionNotFound)
+        return nullcontext() if relative is self._root else suppress(ExecutionNotFound)
 
     async def _look_for(self, above: Relative) -> AsyncGenerator[Relative]:
         """Yield a run and what it has called, at any depth, but for what undoes its deeds."""

@@ -12,7 +12,8 @@ import hashlib
 import io
 import time
 from collections import OrderedDict
-from collections.abc import AsyncIterable, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Final
 
 from msgspec import Raw
@@ -37,6 +38,9 @@ KEPT_FOR: Final = "for-"
 """Begins the names of files that name another run for which a run's values are kept, too."""
 OF_SCHEDULE: Final = "schedule"
 """The name of the file with the namespace and name of the schedule whose inputs a folder holds."""
+SUBMIT, CONFIRMED = "submit-", "-confirmed"
+"""Begins the name of a file with a task's name, from before the folder's run submitted that task. A second file
+confirms it once the new run has its `KEPT_FOR` file: the submit may be cut off before its answer names that run."""
 
 
 class LargeValues:
@@ -84,6 +88,14 @@ class LargeValues:
     async def keep_for_schedule(self, namespace: str, name: str, carrier: ExecutionId) -> None:
         """Keep the values of `carrier` as long as a run of its schedule is there."""
         await self._mark(f"{folder_of(carrier)}/{OF_SCHEDULE}", f"{namespace} {name}".encode())
+
+    @asynccontextmanager
+    async def submitting(self, owner: ExecutionId, key: str, task: str) -> AsyncGenerator[None]:
+        """Keep the values of `owner` for a run that it submits in this block, also if the block is cut off."""
+        path = f"{folder_of(owner)}/{SUBMIT}{hashlib.sha256(key.encode(errors='replace')).hexdigest()[:32]}"
+        await self._mark(path, task.encode())
+        yield
+        await self._mark(path + CONFIRMED, b"1")
 
     async def _mark(self, path: str, content: bytes) -> None:
         if not self._is_written(path):

@@ -6,7 +6,7 @@ This is the one place that knows which commands and replies carry whose payloads
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing, nullcontext, suppress
 from typing import Any, Final, TypeVar, cast
 from uuid import UUID, uuid5
 
@@ -119,10 +119,10 @@ class CodecStores:
                 return await self._create_many(carry, command)
             case FlowCreate(flow_id=str() as flow_id) if self.codec.keys is not None and command.members:
                 reply = await self._create_flow(carry, command, flow_id)
+            case FlowCall():
+                return await self._call(carry, command)
             case _:
                 reply = await carry(await self._encode(command))
-        if isinstance(command, FlowCall):
-            await self._keep_for(command, reply)
         return await self._decode(command, reply)
 
     # Commands -----------------------------------------------------------------------------------------------------
@@ -231,13 +231,20 @@ class CodecStores:
         field = Field("frame", "", run, f"{command.attempt_index}.{frame.sequence}")
         return replace(frame, payload=await self.codec.encode(frame.payload, field, run))
 
-    async def _keep_for(self, command: FlowCall, called: FlowCalled) -> None:
-        """Keep the inputs of called runs, which lie with their caller, as long as these runs are there."""
-        large, members = self.codec.large, command.members
-        if len(members) > 1 or any(each.is_flow for each in members):
-            await self._keep_for_members(members, called.child_id, command.execution_id)
-        elif large is not None and members and self.codec.may_go_outside(members[0].input):
-            await large.keep_also_for(called.child_id, command.execution_id)
+    async def _call(self, carry: Carry, command: FlowCall) -> FlowCalled:
+        """Call runs. Their large inputs lie with the caller, and are kept as long as these runs are there."""
+        large, members, caller = self.codec.large, command.members, command.execution_id
+        encoded = await self._encode(command)
+        if large is None or not any(self.codec.may_go_outside(each.input) for each in members):
+            return await carry(encoded)
+        key = f"{command.fence.lease_epoch} {command.name}"
+        async with large.submitting(caller, key, members[0].kind) if command.outlives else nullcontext():
+            called: FlowCalled = await carry(encoded)
+            if len(members) > 1 or members[0].is_flow:
+                await self._keep_for_members(members, called.child_id, caller)
+            else:
+                await large.keep_also_for(called.child_id, caller)
+        return called
 
     async def _keep_for_members(
         self, members: Sequence[FlowMember], flow_id: ExecutionId, owner: ExecutionId

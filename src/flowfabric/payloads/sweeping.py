@@ -11,12 +11,11 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from contextlib import suppress
 from random import choice
 from typing import Final
 from uuid import UUID
-
-from msgspec.structs import replace
 
 from flowfabric.contract import limits
 from flowfabric.contract.backend import Backend
@@ -29,11 +28,13 @@ from flowfabric.contract.execution import (
     ExecutionReadState,
     ExecutionSetTags,
 )
+from flowfabric.contract.execution_lists import LIVE
 from flowfabric.contract.ids import ExecutionId, Kind, Namespace, check_name, mint_execution_id, mint_uuid
+from flowfabric.contract.paging import pages
 from flowfabric.contract.relations import PAYLOAD_LANE
 from flowfabric.contract.schedule import NAME_TAG
-from flowfabric.payloads.large import KEPT_FOR, OF_SCHEDULE, LargeValues
-from flowfabric.payloads.storage import Storage, one, run_of
+from flowfabric.payloads.large import CONFIRMED, KEPT_FOR, OF_SCHEDULE, SUBMIT, LargeValues
+from flowfabric.payloads.storage import Storage, folder_of, one, run_of
 from flowfabric.telemetry import log
 
 _LOG: Final = log.get_logger("flowfabric.engine")
@@ -100,7 +101,7 @@ async def _sweep_folder(backend: Backend, storage: Storage, folder: str, after_s
             is_needed = True
         elif other is not None and written_s <= old_s:  # repeated submits leave one each
             past.append(name)
-    if is_needed:
+    if is_needed or await _has_submitted_runs(backend, storage, run, files):
         for name in past:
             await storage.remove(f"{folder}/{name}")
         return False
@@ -132,11 +133,29 @@ async def _has_scheduled_runs(backend: Backend, storage: Storage, folder: str) -
         check_name(name, "name")
     except InvalidInput:  # the store refused the schedule, or another server has just removed the folder
         return False
-    while True:
-        page = await backend.execution.list(command)
-        if page.executions or page.next_cursor is None:
-            return bool(page.executions)
-        command = replace(command, cursor=page.next_cursor)
+    return await _any_listed(backend, command)
+
+
+async def _has_submitted_runs(
+    backend: Backend, storage: Storage, run: ExecutionId, files: Collection[str]
+) -> bool:
+    """Say whether a run is under way whose submit was cut off before it could leave its own file."""
+    for name in files:
+        if name.startswith(SUBMIT) and not name.endswith(CONFIRMED) and name + CONFIRMED not in files:
+            command = ExecutionList(
+                kind=Kind(await _text_in(storage, f"{folder_of(run)}/{name}")), states=LIVE
+            )
+            with suppress(InvalidInput):  # as for schedules
+                if await _any_listed(backend, command, parent=run):
+                    return True
+    return False
+
+
+async def _any_listed(backend: Backend, command: ExecutionList, parent: ExecutionId | None = None) -> bool:
+    async for page in pages(backend.execution.list, command):
+        if any(parent in (None, each.flow_id) for each in page.executions):
+            return True
+    return False
 
 
 async def _renew_token(backend: Backend, storage: Storage) -> bool:
