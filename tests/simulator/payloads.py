@@ -5,13 +5,12 @@ from __future__ import annotations
 import base64
 import functools
 import os
-import time
 from collections.abc import AsyncIterable, AsyncIterator
 from typing import Any
 
 from flowfabric.contract.errors import Unavailable
 from flowfabric.payloads import keys, settings, stores  # noqa: F401 -- faults are planted in imported modules
-from tests.simulator.loop import PROCESS, pause
+from tests.simulator.loop import EPOCH_S, PROCESS, now, pause
 
 LATENCY_S = 0.002
 
@@ -47,7 +46,7 @@ class Payloads:
     async def write(self, path: str, pieces: AsyncIterable[bytes | memoryview], size: int) -> None:
         data = b"".join([each async for each in pieces])
         await self._reach()
-        self._files[path] = data, time.time()
+        self._files[path] = data, EPOCH_S + now()
 
     async def read(self, path: str) -> AsyncIterator[bytes]:
         await self._reach()

@@ -45,14 +45,15 @@ def check_streams(outcome: Outcome, history: History) -> None:
 
 
 def check_logs(outcome: Outcome, history: History) -> None:
-    """Where nothing has failed, the log of a successful attempt without `ctx.delay` has each line once."""
+    """Where nothing has failed, the log of a successful attempt that was never delayed has each line once."""
     logged = defaultdict(list)
     for note in history.notes["logged"] if is_calm(history) else ():
         if note.is_in_step or note.name not in logged[note.run, note.attempt]:  # a step may be tried again
             logged[note.run, note.attempt].append(note.name)
+    delayed = {command.execution_id for command in history.requested("execution.delay")}
     for run_id, run in outcome.runs.items():
         last = run.attempts[-1].attempt_index if run.attempts else 0
-        is_plain = history.counts[run_id, "note returns"] and not history.counts[run_id, "note delays"]
+        is_plain = history.counts[run_id, "note returns"] and run_id not in delayed
         is_own_end = run.state == "completed" and BY_OPERATOR not in str(run.result)
         if is_own_end and logged[run_id, last] and is_plain and outcome.is_one_story(run_id):
             stored = [line.text for line in run.lines if line.attempt_index == last and line.level == "info"]

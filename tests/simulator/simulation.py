@@ -51,6 +51,8 @@ STARTS_MAX = 25
 RETENTION_TO_UNDO_MS = 3_600_000
 """Instead of a week, so that a simulation sees the end of it."""
 RETENTION_OVER_S = 4_800
+SWEEPS_AFTER_S = (0, 10, 530, 30, 60)
+"""Pauses before sweeps of large values, to meet runs that are partly removed. The first sweep only leaves a token."""
 CPU_MAX_S = 120
 ANSWERED = ("wait", "inbox", "callback", "budget")
 """The waits that need an answer from outside."""
@@ -225,4 +227,9 @@ class Simulation:
         # Looking less often saves a tenth of a simulation's time. Timers still fire at their instants.
         sqlite_backend.POLL_S = 600.0
         limits.SAFETY_SWEEP_MS = limits.TIMER_SLEEP_MAX_MS = 600_000
-        await pause(RETENTION_OVER_S)
+        if "large_from" not in self.cluster.setup:
+            await pause(RETENTION_OVER_S)
+            return
+        for seconds in (*SWEEPS_AFTER_S, RETENTION_OVER_S - sum(SWEEPS_AFTER_S)):
+            await pause(seconds)
+            await store_checks.check_sweep(self.cluster, self.history)

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
+import re
 from collections import Counter
 from typing import Any
 
 from flowfabric.contract import limits
 from flowfabric.contract.budget import BudgetList
-from flowfabric.contract.execution import ExecutionCount
+from flowfabric.contract.execution import ExecutionCount, ExecutionReadContext, ExecutionReadResult
 from flowfabric.contract.flow import FlowList
 from flowfabric.contract.quota import QuotaList
 from flowfabric.contract.relations import FLOW_LANE
+from flowfabric.contract.signal import SignalList
 from flowfabric.contract.states import TERMINAL_STATES
+from flowfabric.contract.step import StepList
+from flowfabric.contract.stream import StreamTail
+from flowfabric.payloads.storage import folder_of
+from flowfabric.payloads.sweeping import TOKEN_FOLDER, sweep
 from tests.simulator.history import History
 from tests.simulator.loop import pause
 from tests.simulator.outcome import list_runs
@@ -70,6 +77,33 @@ async def _check_lists(backend: Any, history: History) -> None:
 async def _fsck(backend: Any, history: History) -> None:
     for finding in (await backend.maintenance.fsck()).findings[:20]:
         history.violate(f"fsck: {finding.invariant}", finding.message, finding.subject)
+
+
+async def check_sweep(cluster: Any, history: History) -> None:
+    """A sweep leaves each large value that a kept run refers to, and no others once all runs are gone."""
+    backend, place = cluster.backend, cluster.payloads
+    await sweep(backend, place, after_s=0)
+    folders = {folder async for folder in place.folders()} - {TOKEN_FOLDER}
+    runs = await list_runs(backend)
+    calls = history.called("flow.call")
+    # After a call that was cut off, the inputs of its ended runs go with the caller.
+    has_got = {(note.run, note.name) for note in history.notes["got"]}
+    names = {(call.command.execution_id, call.command.name) for call in calls if not call.command.undoes}
+    unsure = {folder_of(caller) for caller, _ in names - has_got}
+    for info in runs:
+        run = {"execution_id": info.execution_id}
+        reads = (
+            backend.execution.read_context(ExecutionReadContext(**run)),
+            backend.execution.read_result(ExecutionReadResult(**run)),
+            backend.step.list(StepList(**run)),
+            backend.signal.list(SignalList(**run)),
+            backend.stream.tail(StreamTail(**run, wait_ms=0)),
+        )
+        found = repr(await asyncio.gather(*reads, return_exceptions=True))
+        if gone := {*map(folder_of, re.findall(r'"run":"([^"]+)","digest"', found))} - folders - unsure:
+            history.violate("a large value is removed too soon", gone, info.execution_id)
+    if folders and not runs:
+        history.violate("large values outlast their runs", folders)
 
 
 async def check_nothing_is_left(backend: Any, history: History) -> None:
