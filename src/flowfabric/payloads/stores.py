@@ -237,10 +237,10 @@ class CodecStores:
         encoded = await self._encode(command)
         if large is None or not any(self.codec.may_go_outside(each.input) for each in members):
             return await carry(encoded)
-        key = f"{command.fence.lease_epoch} {command.name}"
-        async with large.submitting(caller, key, members[0].kind) if command.outlives else nullcontext():
+        key, kind = f"{command.fence and command.fence.lease_epoch} {command.name}", members[0].kind
+        async with large.submitting(caller, key, kind) if command.outlives else nullcontext():
             called: FlowCalled = await carry(encoded)
-            if len(members) > 1 or members[0].is_flow:
+            if len(members) > 1 or any(each.is_flow for each in members):
                 await self._keep_for_members(members, called.child_id, caller)
             else:
                 await large.keep_also_for(called.child_id, caller)
