@@ -27,7 +27,7 @@ from flowfabric.contract.flow import FlowListMembers, MemberInfo
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG
-from flowfabric.contract.states import ATTEMPT_ENDED, TERMINAL_STATES
+from flowfabric.contract.states import ATTEMPT_ENDED, TERMINAL_STATES, PublicState
 from flowfabric.contract.step import UNDOER, Journal, StepList
 from flowfabric.payloads.reading import read_steps
 
@@ -162,6 +162,8 @@ async def _read_one(stores: Stores, member: MemberInfo, kept: set[str]) -> Call:
     if execution.lane != FLOW_LANE:
         command = ExecutionReadContext(execution_id=execution.execution_id)
         found = (await read_context(stores, command)).input
-    if member.name not in kept and execution.public_state in TERMINAL_STATES:
+    # The outcomes of a failed `map` are with its members, which a history lacks: the task still waits for them.
+    is_in_members = execution.lane == FLOW_LANE and execution.public_state is PublicState.FAILED
+    if member.name not in kept and execution.public_state in TERMINAL_STATES and not is_in_members:
         end = await read_result(stores, ExecutionReadResult(execution_id=execution.execution_id))
     return Call(execution_id=execution.execution_id, name=member.name, input=found, end=end)
