@@ -95,7 +95,9 @@ def _called_at(history: History, run: str, name: str) -> list[float]:
 def check_reruns(outcome: Outcome, history: History) -> None:
     """A rerun does not get the result of a step or call that was undone."""
     undone = defaultdict(list)
-    for note in history.notes["undone"]:
+    # A function may go on after its undoing is cancelled, and nothing stores its end then.
+    cancelled = {run.info.tags.get(UNDOES_TAG) for run in outcome.runs.values() if run.state == "cancelled"}
+    for note in (each for each in history.notes["undone"] if each.run not in cancelled):
         undone[note.run, note.name].append(note.t)
     past = {(note.run, note.start) for note in history.notes["start"] if note.is_past}
     for note in history.notes["got"]:

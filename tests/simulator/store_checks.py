@@ -85,10 +85,9 @@ async def check_sweep(cluster: Any, history: History) -> None:
     await sweep(backend, place, after_s=0)
     folders = {folder async for folder in place.folders()} - {TOKEN_FOLDER}
     runs = await list_runs(backend)
-    calls = history.called("flow.call")
     # After a call that was cut off, the inputs of its ended runs go with the caller.
     has_got = {(note.run, note.name) for note in history.notes["got"]}
-    names = {(call.command.execution_id, call.command.name) for call in calls if not call.command.undoes}
+    names = {(call.execution_id, call.name) for call in history.requested("flow.call") if not call.undoes}
     unsure = {folder_of(caller) for caller, _ in names - has_got}
     for info in runs:
         run = {"execution_id": info.execution_id}
