@@ -1,0 +1,68 @@
+"""Reruns of workflows with races and quorums: the former failures decide nothing in the new run."""
+
+from __future__ import annotations
+
+import pytest
+
+from flowfabric import App, Context, PermanentError, TaskFailed
+from flowfabric.contract.execution import ExecutionReplay
+from flowfabric.contract.flow import FlowListMembers
+from flowfabric.testing import Lab
+
+app = App("races")
+broken: set[int] = set()
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    broken.clear()
+    return app
+
+
+@app.task
+async def part(ctx: Context, number: int) -> int:
+    if number in broken:
+        raise PermanentError("broken")
+    await ctx.sleep("work", "1h")
+    return number
+
+
+@app.task
+async def count(numbers: list[int]) -> int:
+    return len(numbers)
+
+
+def quorum(parts: int, need: int):
+    flow = app.workflow("quorum")
+    nodes = [flow.add(part.using(name=f"part {number}"), number) for number in range(parts)]
+    return flow.add(count, flow.quorum(nodes, need=need).result)
+
+
+@pytest.mark.parametrize(("parts", "need"), [(3, 2), (3, 3), (20, 19), (70, 2), (70, 69), (200, 150)])
+@pytest.mark.parametrize("end", ["cancelled", "failed"])
+async def test_the_whole_workflow(ff: Lab, parts: int, need: int, end: str) -> None:
+    if end == "failed":
+        broken.update(range(parts - need + 1))
+    run = await ff.submit(quorum(parts, need))
+    await ff.advance(minutes=1)
+    if end == "cancelled":
+        await run.cancel()
+        await ff.advance(minutes=1)
+    assert await run.state == end
+    broken.clear()
+    await ff.backend.execution.replay(ExecutionReplay(execution_id=run.id))
+    assert await run.result() == need
+
+
+async def test_one_member_after_the_other(ff: Lab) -> None:
+    """The first one runs on, although the quorum is still out of reach."""
+    broken.update(range(3))
+    run = await ff.submit(quorum(3, 2))
+    with pytest.raises(TaskFailed):
+        await run.result()
+    broken.clear()
+    members = (await ff.backend.flow.list_members(FlowListMembers(flow_id=run.id))).members
+    for member in members[:2]:
+        await ff.backend.execution.replay(ExecutionReplay(execution_id=member.execution.execution_id))
+        await ff.advance(minutes=1)
+    assert await run.result() == 2
