@@ -270,12 +270,15 @@ def _is_to_be_undone(
     return None
 
 
-def _has_lost_a_function(outcome: Outcome, history: History, run: str) -> bool:
-    """Whether a run's undoing has failed because new steps end its replay before a local function."""
+def _has_failed_with_cause(outcome: Outcome, history: History, run: str) -> bool:
+    """Whether a run's undoing has lost too many workers, or new steps end its replay before a local function."""
     undoings = (each for each in outcome.runs.values() if each.info.tags.get(UNDOES_TAG) == run)
-    return len({note.version for note in history.notes["changes"] if note.run == run}) > 1 and any(
-        each.state == "failed" and "how local undoes this is not known" in each.result.message
+    is_changed = len({note.version for note in history.notes["changes"] if note.run == run}) > 1
+    return any(
+        each.result.category == "process_lost"
+        or (is_changed and "how local undoes this is not known" in each.result.message)
         for each in undoings
+        if each.state == "failed"
     )
 
 
@@ -298,7 +301,7 @@ def check_undoing(outcome: Outcome, history: History) -> None:
         is_to_be_undone = _is_to_be_undone(outcome, submitted, by_callers, run)
         if is_to_be_undone is False and undone:
             history.violate("a successful run is undone", undone, run)
-        elif is_called_off or (is_to_be_undone and _has_lost_a_function(outcome, history, run)):
+        elif is_called_off or (is_to_be_undone and _has_failed_with_cause(outcome, history, run)):
             continue
         elif is_to_be_undone and not set(promised) <= set(undone) <= set(of_run["promising"]):
             history.violate("not all is undone", dict(of_run), run)

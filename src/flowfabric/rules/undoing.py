@@ -81,7 +81,9 @@ def call_of(view: View, execution_id: ExecutionId) -> tuple[FlowCall, int] | Non
 def begin(view: View, command: FlowCall, child_id: ExecutionId, parts: Sequence[Part]) -> None:
     """Let what undoes the deeds of an ended execution begin, once all of it is written but these parts."""
     ended = view.the(command.execution_id)
-    if not is_undo_due(ended):
+    known = view.get(child_id)
+    # Another process may have begun this one, and the run may have been rerun and have ended again since.
+    if not is_undo_due(ended) or (known is not None and known.relations.parent is not None):
         return
     write(view, parts, None)
     child = view.the(child_id)
