@@ -165,12 +165,23 @@ async def spends_in_steps(ctx: Context) -> int:
     return sum([await ctx.step(f"part {number}", work, number) for number in range(2)])
 
 
+@app.task(budget="tokens")
+def spends_in_plain_steps(ctx: SyncContext) -> int:
+    def work(number: int) -> int:
+        paid.append(number)
+        ctx.report_usage(tokens=20)
+        return number
+
+    return sum(ctx.step(f"part {number}", work, number) for number in range(2))
+
+
 paid: list[int] = []
 
 
+@pytest.mark.parametrize("task", [spends_in_steps, spends_in_plain_steps])
 @pytest.mark.parametrize("on_hard_limit", ["wait", "fail", "ask"])
 async def test_what_a_step_has_cost_is_paid_once(
-    backend: Backend, rig: Rig, monkeypatch: pytest.MonkeyPatch, on_hard_limit: Any
+    backend: Backend, rig: Rig, monkeypatch: pytest.MonkeyPatch, on_hard_limit: Any, task: Any
 ) -> None:
     """A step that passes the limit counts and stays done; the next one does not begin before there is room."""
     monkeypatch.setenv("FF_WAITPOINT_HMAC_SECRET", "s" * 32)
@@ -178,7 +189,7 @@ async def test_what_a_step_has_cost_is_paid_once(
     create = BudgetCreate(budget_id="tokens", hard={"tokens": 15}, on_hard_limit=on_hard_limit)
     await backend.budget.create(create)
     async with Worker(backend, app, concurrency=2):
-        execution_id = await rig.submit(spends_in_steps)
+        execution_id = await rig.submit(task)
         states = {"wait": PublicState.DELAYED, "fail": PublicState.FAILED, "ask": PublicState.SUSPENDED}
         await rig.until_state(execution_id, states[on_hard_limit])
         status = await backend.budget.describe(BudgetById(budget_id="tokens"))
