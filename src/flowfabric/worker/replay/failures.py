@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, Final
@@ -13,7 +12,7 @@ import msgspec
 from flowfabric.contract.step import StepDone
 from flowfabric.deadlines import drop_error
 from flowfabric.worker.answers import SignalTimeout
-from flowfabric.worker.attempt import Attempt
+from flowfabric.worker.attempt import Attempt, is_handling_error
 from flowfabric.worker.errors import parts_of
 from flowfabric.worker.journal import Journal, StoredJournal
 from flowfabric.worker.raised import failure_behind
@@ -82,7 +81,7 @@ class Failures:
 
     def answer(self, name: str) -> None:
         """Note that the current task begins a step or wait. That answers each failure that the task can know of."""
-        if sys.exception() is not None:
+        if is_handling_error():
             self._cleanups.append(name)
         if self._open:
             known = _KNOWN.get()

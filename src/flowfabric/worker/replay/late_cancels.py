@@ -1,6 +1,6 @@
 """A cancel of a task that waits for a stored result is put off: the handler got that result before.
 
-The cancel takes effect when the task begins something new, or after `CANCELS_WITHIN_S`.
+The cancel takes effect when the task begins something new, or `CANCELS_WITHIN_S` after the result.
 """
 
 from __future__ import annotations
@@ -26,15 +26,18 @@ class LateCancels:
 
     async def wait_for_stored(self, step: StepInfo) -> None:
         """Wait for the turn of a stored result, also through a cancel."""
+        task = None
         while True:
             try:
-                return await self._sequencer.wait(step.name, stored_turn(step), step.number)
+                await self._sequencer.wait(step.name, stored_turn(step), step.number)
+                break
             except asyncio.CancelledError:
                 task = asyncio.current_task()
                 if task is None or self._sequencer.is_ending or is_in_branch():
                     raise
-                self._tasks.add(task)
-                task.get_loop().call_later(CANCELS_WITHIN_S, self._cancel_again, task)
+        if task is not None:
+            self._tasks.add(task)
+            task.get_loop().call_later(CANCELS_WITHIN_S, self._cancel_again, task)
 
     def raise_if_cancelled(self) -> None:
         """Raise the cancel of the current task, if one is put off."""

@@ -128,7 +128,10 @@ class Sequencer:
         self._is_loaded = True
         ends = sorted(step.finished_at_ms for step in kept.steps.values())
         expected: dict[str | TimerId, _Expectation] = {}
+        skipped = kept.find_inside_finished()
         for name, step in kept.steps.items():
+            if name in skipped:
+                continue
             waitpoint = kept.waitpoints.get(name)
             if waitpoint is not None and called_by(name) in kept.steps:
                 continue  # the wait for a call, whose result is requested instead
