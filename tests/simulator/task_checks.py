@@ -182,7 +182,9 @@ def check_errors(outcome: Outcome, history: History) -> None:
             is_away = isinstance(error, Unavailable) or getattr(error, "kind", "") == "Unavailable"
             is_over = is_over or (is_away and _is_dropped(history, note))
             # A failover may leave a journal with a cancel, but without its timer.
-            is_own = is_own or (isinstance(error, TimeoutError) and outcome.may_be_forgotten(note.run))
+            # It may also lose frames, and the stream then refuses later ones.
+            is_of_loss = isinstance(error, TimeoutError) or getattr(error, "kind", "") == "FrameSequenceGap"
+            is_own = is_own or (is_of_loss and outcome.may_be_forgotten(note.run))
             if not (is_own or is_of_step or is_over):
                 history.violate(f"a task gets {type(error).__name__}", (error, note), note.run)
     for run_id, run in outcome.runs.items():

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from flowfabric import App, Context
-from flowfabric.contract.execution import ResultCompleted
+from flowfabric.contract.execution import ExecutionReplay, ResultCompleted
 from flowfabric.contract.policies import ExecutionPolicy, FixedBackoff, RetryPolicy
 from flowfabric.contract.states import PublicState
 from flowfabric.worker import Worker
@@ -102,6 +102,35 @@ async def test_no_call_of_a_renamed_task_is_made_again(
         assert isinstance(await rig.result(run), ResultCompleted)
     assert done["part 1"] == 1
     assert "was called before" not in await log_of(rig, run)
+
+
+@pytest.mark.parametrize("way", [way for way in CALLS if way != "submit"])
+async def test_a_failed_call_goes_on_under_the_new_name(rig: Rig, way: str) -> None:
+    """Its finished steps and members are kept."""
+
+    def failing(name: str, **options: Any) -> App:
+        app = App("shop")
+
+        @app.task(name=name, retries=0, **options)
+        async def part(ctx: Context, n: int) -> int:
+            await ctx.step("work", done.update, [f"part {n}"])
+            if n == 1 and name == "old":
+                raise ConnectionError
+            return n
+
+        @app.task(name="whole")
+        async def whole(ctx: Context) -> None:
+            await CALLS[way](ctx, part, 1)
+
+        return app
+
+    async with Worker(rig.stores, failing("old")):
+        run = await rig.submit("whole", policy=ExecutionPolicy(retry_policy=RetryPolicy(max_retries=0)))
+        await rig.until_state(run, PublicState.FAILED)
+    await rig.stores.execution.replay(ExecutionReplay(execution_id=run))
+    async with Worker(rig.stores, failing("new", formerly="old")):
+        assert isinstance(await rig.result(run), ResultCompleted)
+    assert done["part 1"] == 1
 
 
 @pytest.mark.parametrize("way", ["map", "race", "workflow"])

@@ -119,7 +119,9 @@ async def disturb(ff: Lab, chance: random.Random, run: Any) -> str:
             await ff.backend.flow.cancel(FlowCancel(flow_id=run.id, cancellation_policy=policy))
         elif how == "cancel member":
             source = CancelSource.OPERATOR_OVERRIDE
-            await ff.backend.execution.cancel(ExecutionCancel(execution_id=member.execution_id, source=source))
+            await ff.backend.execution.cancel(
+                ExecutionCancel(execution_id=member.execution_id, source=source)
+            )
         elif how == "rerun member":
             await ff.backend.execution.replay(ExecutionReplay(execution_id=member.execution_id))
             return name if member.public_state == "completed" else ""

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice, product
+from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from flowfabric.contract import ids, limits
 from flowfabric.contract.errors import CycleDetected, InvalidInput
@@ -16,6 +19,9 @@ from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.pointers import place_value
 from flowfabric.contract.policies import ExecutionPolicy, check_policy
 from flowfabric.contract.relations import OnSatisfied
+
+NAMINGS_MAX: Final = 256
+"""Combinations of its tasks' present and former names under which a call is looked for."""
 
 
 class After(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -202,3 +208,26 @@ def digest_of(members: Sequence[FlowMember]) -> str:
         digest.update(f"{member.name}\0{member.kind}\0{len(member.input.data)}{edges}\0".encode())
         digest.update(member.input.data)
     return digest.hexdigest()[:32]
+
+
+def namings(
+    members: Sequence[FlowMember], formerly: Mapping[str, Sequence[str]]
+) -> Iterator[Sequence[FlowMember]]:
+    """Return the members of a call as they are, and then as they were under the former names of their tasks."""
+    yield members
+    kinds = sorted({each.kind for each in members} & formerly.keys())
+    for names in islice(product(*((kind, *formerly[kind]) for kind in kinds)), 1, NAMINGS_MAX):
+        former: dict[str, str] = dict(zip(kinds, names, strict=True))
+        yield [_rename(each, former) for each in members]
+
+
+def _rename(member: FlowMember, kinds: Mapping[str, str]) -> FlowMember:
+    def rename(name: str) -> str:
+        """A member's default name has that of its task between colons."""
+        for kind, former in kinds.items():
+            if f":{kind}:" in f":{name}:":
+                return f":{name}:".replace(f":{kind}:", f":{former}:", 1)[1:-1]
+        return name
+
+    after = tuple(replace(each, name=rename(each.name)) for each in member.after)
+    return replace(member, name=rename(member.name), kind=kinds.get(member.kind, member.kind), after=after)

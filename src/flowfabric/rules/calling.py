@@ -9,7 +9,7 @@ from flowfabric.contract import limits
 from flowfabric.contract.documents import DocumentKind
 from flowfabric.contract.errors import LeaseRevoked
 from flowfabric.contract.flow import FlowCall, FlowCalled
-from flowfabric.contract.flow_graph import call_id, digest_of, member_id
+from flowfabric.contract.flow_graph import call_id, digest_of, member_id, namings
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.relations import ACTIVE, RELATIONS_KEY, WAITING, decode, encode, end_key
 from flowfabric.contract.states import TerminalOutcome
@@ -137,7 +137,8 @@ def _called_before(view: View, command: FlowCall, waitpoint: str, child: Subject
 
 
 def _is_changed(command: FlowCall, child: Subject) -> bool:
-    return child.relations.asked not in ("", digest_of(command.members))
+    known = child.relations.asked
+    return bool(known) and known not in map(digest_of, namings(command.members, command.formerly))
 
 
 def _settle_and_reply(view: View, command: FlowCall, waitpoint: str, child: Subject) -> FlowCalled:

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from itertools import islice, product
 from typing import Any, Final, cast
 
 import msgspec
-from msgspec.structs import replace
 
 from flowfabric.contract.backend import Stores
 from flowfabric.contract.errors import Refused
 from flowfabric.contract.execution import ExecutionReadContext, ExecutionReadInfo
-from flowfabric.contract.flow_graph import FlowMember, call_id, member_id
+from flowfabric.contract.flow_graph import FlowMember, call_id, member_id, namings
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.worker.changed_steps import is_stored, known_name
@@ -22,8 +20,6 @@ from flowfabric.worker.step_records import name_first_arguments
 from flowfabric.worker.steps import Steps, instantly
 
 AT_ONCE: Final = 64
-NAMINGS_MAX: Final = 256
-"""Combinations of its tasks' present and former names under which a call is looked for."""
 _OTHER_WORK: Final = "other work"
 
 
@@ -59,29 +55,6 @@ async def _find_called(steps: Steps, names: Sequence[str]) -> set[str]:
             await run.reads.execution.read_info(command)
             found.add(name)
     return found
-
-
-def namings(
-    members: Sequence[FlowMember], formerly: Mapping[str, Sequence[str]]
-) -> Iterator[Sequence[FlowMember]]:
-    """Return the members of a call as they are, and then as they were under the former names of their tasks."""
-    yield members
-    kinds = sorted({each.kind for each in members} & formerly.keys())
-    for names in islice(product(*((kind, *formerly[kind]) for kind in kinds)), 1, NAMINGS_MAX):
-        former: dict[str, str] = dict(zip(kinds, names, strict=True))
-        yield [_rename(each, former) for each in members]
-
-
-def _rename(member: FlowMember, kinds: Mapping[str, str]) -> FlowMember:
-    def rename(name: str) -> str:
-        """A member's default name has that of its task between colons."""
-        for kind, former in kinds.items():
-            if f":{kind}:" in f":{name}:":
-                return f":{name}:".replace(f":{kind}:", f":{former}:", 1)[1:-1]
-        return name
-
-    after = tuple(replace(each, name=rename(each.name)) for each in member.after)
-    return replace(member, name=rename(member.name), kind=kinds.get(member.kind, member.kind), after=after)
 
 
 async def find_change(steps: Steps, members: Sequence[FlowMember], child_id: ExecutionId) -> str:

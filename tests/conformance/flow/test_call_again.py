@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from flowfabric.backends.composed import calling as composed
 from flowfabric.contract import limits
-from flowfabric.contract.errors import FlowAlreadyTerminal, Refused, Unavailable
+from flowfabric.contract.errors import FlowAlreadyTerminal, IdempotencyConflict, Refused, Unavailable
 from flowfabric.contract.states import FailureClass, PublicState
 from tests.conformance.flow.building import member, run, states
 from tests.conformance.world import World, payload, policy
@@ -151,6 +152,29 @@ async def test_a_call_that_broke_off_runs_only_for_its_caller(
     called = await world.flow.call(await world.claim_one(), name="c", members=members)
     assert len(await run(world)) == sum(not each.is_flow for each in members)
     assert (await world.execution.describe(called.child_id)).public_state is PublicState.COMPLETED
+
+
+@pytest.mark.parametrize("members", [(member("c"),), MAPPED], ids=["one", "several"])
+async def test_a_call_that_broke_off_goes_on_with_other_options(
+    world: World, monkeypatch: pytest.MonkeyPatch, members: Any
+) -> None:
+    """An operator or a deploy may change them in between. Other arguments are refused."""
+    caller, create = await world.leased(), composed.create_held
+
+    async def dies(*args: Any, **kwargs: Any) -> None:
+        await create(*args, **kwargs)
+        raise Unavailable("it was killed")
+
+    with monkeypatch.context() as patched, pytest.raises(Unavailable):
+        patched.setattr(composed, "create_held", dies)
+        await world.flow.call(caller, name="c", members=members)
+    first, *others = members
+    with pytest.raises(IdempotencyConflict):
+        await world.flow.call(caller, name="c", members=(replace(first, input=payload("[7]")), *others))
+    await world.execution.change_priority(caller.execution_id, priority=7)
+    called = await world.flow.call(caller, name="c", members=(replace(first, tags={"app.v": "2"}), *others))
+    assert len(await run(world)) == sum(not each.is_flow for each in members)
+    assert await world.state(called.child_id) is PublicState.COMPLETED
 
 
 async def test_a_replay_that_is_repeated_changes_nothing(world: World) -> None:
