@@ -4,10 +4,31 @@ from __future__ import annotations
 
 import pytest
 
+from flowfabric.contract import limits
 from flowfabric.contract.lease import Lease
 from tests.conformance.world import World, policy
 
 RUNS_EACH = 2
+
+
+async def test_a_slot_is_not_kept_for_ever(world: World) -> None:
+    """The next run in line has no worker. The one after it gets the slot, and the first one gets it later."""
+    await world.quota.create(quota_id="a", max_running=1)
+    limited = policy(quota_ids=("a",))
+    lease = await world.leased(policy=limited)
+    waiting = {}
+    for lane in ("unserved", "default"):
+        waiting[lane] = await world.create(lane=lane, policy=limited)
+        assert not await world.claim(lanes=(lane,))
+    await world.execution.complete(lease)
+    assert (await world.quota.describe(quota_id="a")).running == 1
+    await world.advance(limits.SLOT_KEPT_MS - limits.HOLDERS_CHECKED_WITHIN_MS)
+    assert not await world.claim()
+    await world.advance(limits.HOLDERS_CHECKED_WITHIN_MS)
+    for lane in ("default", "unserved"):
+        lease = await world.claim_one(lanes=(lane,), wait_ms=5_000)
+        assert lease.execution_id == waiting[lane]
+        await world.execution.complete(lease)
 
 
 @pytest.mark.parametrize(("names", "queues"), [("ab", 1), ("ab", 4), ("abc", 6)])

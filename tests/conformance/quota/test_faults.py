@@ -71,6 +71,41 @@ async def test_cancelled_before_the_limit_knows_it(world: World) -> None:
     await balanced(world)
 
 
+async def test_claims_at_once_all_know_the_limit_of_their_queue(world: World) -> None:
+    """A new process is still reading the limits for its first claim when the others lease."""
+    await world.quota.create(quota_id="lane:default", max_running=1)
+    for _ in range(4):
+        await world.create()
+    reading = asyncio.Event()
+
+    async def slow_at_first() -> None:
+        if not reading.is_set():
+            reading.set()
+            await asyncio.wait(claims[1:], timeout=0.1)
+
+    process = Meddled(world.backend, slow_at_first)
+    claims = [asyncio.create_task(process.lease.claim(claiming(name, max_tasks=1))) for name in "abcd"]
+    assert sum(len(each.leases) for each in await asyncio.gather(*claims)) == 1
+
+
+@pytest.mark.parametrize("limited", [policy(quota_ids=("shared",)), policy()], ids=["named", "queue"])
+async def test_a_task_does_not_wait_for_the_worker_of_another(world: World, limited: Any) -> None:
+    """The limit has denied only runs of the first task, whose worker is gone when there is room again."""
+    await world.quota.create(quota_id="shared" if limited.quota_ids else "lane:default", max_running=1)
+    for kind in ("first", "second"):
+        await world.publish(limited, kind)
+    for _ in range(2):
+        await world.create(kind="first", policy=limited)
+    process = Process(world.backend)
+    (lease,) = (await process.lease.claim(claiming(kinds=("first",)))).leases
+    second = await world.create(kind="second", policy=limited)
+    await process.execution.complete(
+        command("execution.complete", execution_id=lease.execution_id, fence=lease.fence)
+    )
+    leases = (await process.lease.claim(claiming("other", kinds=("second",), wait_ms=3_000))).leases
+    assert [each.execution_id for each in leases] == [second]
+
+
 class Deaf(Process):
     """A process that cannot reach one execution."""
 

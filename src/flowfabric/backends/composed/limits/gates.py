@@ -8,6 +8,7 @@ would be denied: the book still admits each run.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -29,6 +30,8 @@ from flowfabric.rules.limit_book import wants_of_standings
 
 POLL_S: Final = 0.1
 """How often waiting claims read whether another process has made room."""
+PROBE_S: Final = 1.0
+"""How often a claim looks behind a gate with room, if no denied run fits it. Others of its kind may wait there."""
 GRANTED_MAX: Final = 1_024
 
 StoreClaim = Callable[[LeaseClaim], Awaitable[LeasesClaimed]]
@@ -52,9 +55,13 @@ class _Gate(msgspec.Struct):
     """Its limit is a task's quota, which the task's next run defines again."""
     is_unread: bool = False
     """It was closed because the book was away."""
+    empty_at: dict[object, float] = {}
+    """When claims found nothing more behind it, by their `_reach`."""
 
     def has_work_for(self, command: LeaseClaim) -> bool:
-        return any(_fits(command, route) for route in self.routes)
+        if any(_fits(command, route) for route in self.routes):
+            return True
+        return time.monotonic() >= self.empty_at.get(_reach(command), -math.inf) + PROBE_S
 
 
 class _WaitingClaim(msgspec.Struct, frozen=True, eq=False):
@@ -211,6 +218,7 @@ class Gates:
             if len(leases) < inside.max_tasks and self._closed.get(gate.name) is gate:
                 # No more runs that fit this claim wait there.
                 gate.room += inside.max_tasks - len(leases)
+                gate.empty_at[_reach(command)] = time.monotonic()
                 gate.routes = {route for route in gate.routes if not _fits(command, route)}
                 if not gate.routes:
                     self.open(gate.name)
@@ -293,6 +301,10 @@ class Gates:
     def _open_lanes(self, command: LeaseClaim, closed: Iterable[str]) -> tuple[Lane, ...]:
         shut = self._implied.lanes_of(closed)
         return () if EVERY_LANE in shut else tuple(lane for lane in command.lanes if lane not in shut)
+
+
+def _reach(command: LeaseClaim) -> object:
+    return command.lanes, command.kinds, command.capabilities
 
 
 def _fits(command: LeaseClaim, route: Route) -> bool:

@@ -5,6 +5,7 @@ Implied limits are in the book, and each process reads them again every second.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
@@ -71,6 +72,7 @@ class ImpliedLimits:
         self._terms: Final[dict[tuple[str, str, bool], _Terms]] = {}
         self.fresh_until = 0.0
         """When they are read again, by the monotonic clock."""
+        self._read_at = self._expired_at = -math.inf
         self._is_known = False
 
     def __bool__(self) -> bool:
@@ -78,11 +80,13 @@ class ImpliedLimits:
 
     def expire(self) -> None:
         """Have them read again before the next claim, because a limit has changed."""
-        self.fresh_until = 0.0
+        self.fresh_until, self._read_at, self._expired_at = 0.0, -math.inf, time.monotonic()
 
     async def refresh(self) -> Iterable[str]:
         """Read them again, and return the gates of removed ones. While the book is away, the known ones hold on."""
-        self.fresh_until = time.monotonic() + FRESH_FOR_S
+        began = time.monotonic()
+        # Other claims go on meanwhile, unless the known limits are older than that.
+        self.fresh_until = min(began, self._read_at + FRESH_FOR_S) + FRESH_FOR_S
         index: Index = {}
         tasks: dict[str, TaskLimits] = {}
         try:
@@ -98,6 +102,8 @@ class ImpliedLimits:
             self.fresh_until = 0.0
             raise
         self._is_known = True
+        if began >= self._expired_at:
+            self._read_at, self.fresh_until = began, began + FRESH_FOR_S
         before = self._lane_by_gate
         self._by_lane, self._lane_by_gate, self._tasks = {}, {}, tasks
         self._terms.clear()
