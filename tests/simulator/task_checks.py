@@ -125,11 +125,15 @@ def check_timeouts(outcome: Outcome, history: History) -> None:
         values = note.value if isinstance(note.value, list) else [note.value]
         if wait is None or "late" not in values or note.run in resumed or not outcome.is_one_story(note.run):
             continue
-        # An inbox counts by the store's clock as the worker knows it, which lags by the time that its lease took.
+        # An inbox counts by the store's clock as the worker knows it, which lags by the time that an answer took.
         lag = next(
             each.t for each in history.notes["start"] if (each.run, each.start) == (wait.run, wait.start)
         )
-        lag = (lag - outcome.leased_at[wait.run].get(wait.epoch, lag)) * wait.name.startswith("inbox")
+        lag -= outcome.leased_at[wait.run].get(wait.epoch, lag)
+        is_slow = any(
+            each.name == "slow_network" and each.began < wait.t < each.ended + 5 for each in history.faults
+        )
+        lag = max(lag, is_slow * 1.0) * wait.name.startswith("inbox")
         ends_at = wait.t + wait.timeout - 0.05 - max(0, lag)
         answers = [
             each

@@ -102,7 +102,6 @@ async def members_of(ff: Lab, run: Any) -> dict[str, Any]:
 async def until_ended(ff: Lab, run: Any) -> str:
     await ff.advance(hours=2)
     states = {name: each.public_state for name, each in (await members_of(ff, run)).items()}
-    print({name: state.value for name, state in states.items()})
     assert set(states.values()) <= TERMINAL_STATES
     assert not (await ff.backend.maintenance.fsck()).findings
     return await run.state
@@ -112,7 +111,6 @@ async def disturb(ff: Lab, chance: random.Random, run: Any) -> str:
     """Cancel or rerun the workflow or a member. Return the name of a successful member that runs again."""
     name, member = chance.choice([*(await members_of(ff, run)).items()])
     how = chance.choice(["cancel", "cancel member", "rerun", "rerun member", "rerun member"])
-    print(how, name, member.public_state, await run.state)
     with suppress(Refused):
         if how == "cancel":
             policy = chance.choice([*CancellationPolicy])
@@ -136,7 +134,6 @@ async def test_a_rerun_finishes_it_and_pays_nothing_twice(ff: Lab, seed: int) ->
     graph = Graph(chance)
     share = chance.choice([0, 0.1, 0.5])
     broken.update(name for name in graph.tasks if chance.random() < share)
-    print(graph.needs, broken)
     run = await ff.submit(graph.last)
     again: Counter[str] = Counter()
     disturbances = chance.choice([0, 1, 2, 4, 6])

@@ -391,19 +391,13 @@ def release_worker(book: Book, worker_instance: str) -> None:
 def release_lost(
     book: Book, checked: Iterable[Holder], leases: Mapping[ExecutionId, tuple[int, int]]
 ) -> None:
-    """Take back the shares of checked holders whose lease is over, and slots that were kept in vain.
-
-    `leases` has the epoch and expiry of live leases.
-    """
+    """Take back the shares of checked holders whose lease is over. `leases` has the epoch and expiry of live ones."""
     for holder in checked:
         epoch, expires_at_ms = leases.get(holder.execution_id, (None, 0))
         known = book.holder(holder.execution_id)
         if known is None or known.lease_epoch != holder.lease_epoch:
             continue
-        is_called = any(share.is_called for share in known.shares.values())
-        if epoch == holder.lease_epoch and not (
-            is_called and book.now_ms >= known.since_ms + limits.SLOT_KEPT_MS
-        ):
+        if epoch == holder.lease_epoch:
             # The lease may run by another clock than the book's.
             later_ms = book.now_ms + limits.HOLDERS_CHECKED_WITHIN_MS
             at_ms = expires_at_ms if expires_at_ms > book.now_ms else later_ms

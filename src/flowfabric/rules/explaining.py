@@ -29,6 +29,7 @@ def explain(
     known = book.holder(execution_id)
     if known is not None:
         estimate = rules.at_least(estimate, known.wanted)
+        is_in_line = is_in_line and not any(share.is_called for share in known.shares.values())
     for need in needs:
         limit = book.limit(need.limit)
         if limit is None:
@@ -37,6 +38,8 @@ def explain(
             continue
         need = for_value(need, limit, payload)
         standing = book.standing(need.standing)
+        if known is not None and (own := known.shares.get(need.standing)) is not None and own.is_called:
+            standing = rules.leave(standing, own)  # the slot is kept for this run
         held = rules.refusal(limit, standing, estimate, book.now_ms)
         if held is None and ((is_in_line and standing.lines) or (known is not None and known.runs_on)):
             held = rules.behind(limit, standing)

@@ -10,7 +10,6 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from flowfabric.contract.errors import Refused
 from flowfabric.contract.flow_graph import FlowMember, member_id

@@ -11,8 +11,9 @@ from tests.conformance.world import World, policy
 RUNS_EACH = 2
 
 
-async def test_a_slot_is_not_kept_for_ever(world: World) -> None:
-    """The next run in line has no worker. The one after it gets the slot, and the first one gets it later."""
+@pytest.mark.parametrize("why", ["no worker", "paused", "busy"])
+async def test_a_slot_is_kept_only_for_a_run_that_can_use_it(world: World, why: str) -> None:
+    """If the next run in line cannot be claimed, the one after it gets the slot first."""
     await world.quota.create(quota_id="a", max_running=1)
     limited = policy(quota_ids=("a",))
     lease = await world.leased(policy=limited)
@@ -20,12 +21,19 @@ async def test_a_slot_is_not_kept_for_ever(world: World) -> None:
     for lane in ("unserved", "default"):
         waiting[lane] = await world.create(lane=lane, policy=limited)
         assert not await world.claim(lanes=(lane,))
+    if why == "paused":
+        await world.lane.set_state(lane="unserved", state="paused")
+    elif why == "busy":
+        await world.worker.register(
+            worker_id="b", worker_instance="b", lanes=("unserved",), liveness_ttl_ms=2 * limits.SLOT_KEPT_MS
+        )
     await world.execution.complete(lease)
     await world.quota.describe(quota_id="a")  # waits for the release
     await world.advance(limits.SLOT_KEPT_MS - limits.HOLDERS_CHECKED_WITHIN_MS)
     assert not await world.claim()
     await world.advance(limits.HOLDERS_CHECKED_WITHIN_MS)
-    for lane in ("default", "unserved"):
+    await world.lane.set_state(lane="unserved", state="active")
+    for lane in ("unserved", "default") if why == "busy" else ("default", "unserved"):
         lease = await world.claim_one(lanes=(lane,), wait_ms=5_000)
         assert lease.execution_id == waiting[lane]
         await world.execution.complete(lease)

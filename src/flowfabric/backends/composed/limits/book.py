@@ -21,7 +21,7 @@ from flowfabric.backends.deciding import Decider, DecisionRequest
 from flowfabric.contract import limits
 from flowfabric.contract.documents import DocumentKind, Wanted
 from flowfabric.contract.errors import ExecutionNotFound, FlowFabricError, OutcomeUnknown, Refused, own_copy
-from flowfabric.contract.execution import Loaded
+from flowfabric.contract.execution import ExecutionDescribe, Loaded
 from flowfabric.contract.ids import ExecutionId, Namespace
 from flowfabric.contract.limit import BOOK_KIND, BOOK_LANE, Holder, book_id
 from flowfabric.contract.states import EligibilityState, OwnershipState
@@ -57,6 +57,7 @@ COUNTED_AFTER_S: Final = 60.0
 """How often a book with more is measured again."""
 MISSES_MAX: Final = 3
 """Decisions in a row without an offer of the ledger's state, after which only single holders are loaded."""
+_UNSERVED: Final = ("no_capable_worker", "lane_paused", "lane_disabled")
 _PENDING: Final = object()
 
 Rule = Callable[[Book], Any]
@@ -285,9 +286,9 @@ class SharedBook:
         )
         leases: dict[ExecutionId, tuple[int, int]] = {}
         for start in range(0, len(due), AT_ONCE):
-            some = [holder.execution_id for holder in due[start : start + AT_ONCE]]
-            found = await asyncio.gather(*map(self.lease_of, some))
-            leases |= {each: lease for each, lease in zip(some, found, strict=True) if lease is not None}
+            some = due[start : start + AT_ONCE]
+            found = await asyncio.gather(*map(self._claim_of, some))
+            leases |= {each.execution_id: lease for each, lease in zip(some, found, strict=True) if lease}
 
         def rule(book: Book) -> None:
             admission.release_lost(book, due, leases)
@@ -297,6 +298,22 @@ class SharedBook:
         if time.monotonic() >= self._swept_at + SWEPT_AFTER_S:
             self._swept_at = time.monotonic()
             await self.decide(Book.sweep)
+
+    async def _claim_of(self, holder: Holder) -> tuple[int, int] | None:
+        """As `lease_of`; None also for a called run that no worker will claim.
+
+        One that waits for busy workers or another limit keeps its slot: it might never get all at once otherwise.
+        """
+        lease = await self.lease_of(holder.execution_id)
+        is_called = lease is not None and lease[0] == holder.lease_epoch == 0
+        if not is_called or holder.check_at_ms < holder.since_ms + limits.SLOT_KEPT_MS:
+            return lease
+        with suppress(ExecutionNotFound):
+            command = ExecutionDescribe(execution_id=holder.execution_id)
+            waiting = (await self._decided.stores["execution"].describe(command)).waiting
+            if waiting is None or waiting.reason not in _UNSERVED:
+                return lease
+        return None
 
     async def lease_of(self, execution_id: ExecutionId) -> tuple[int, int] | None:
         """Return the epoch and expiry of a run's lease; epoch 0 while it can be claimed."""
