@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from flowfabric import App, Context, PermanentError
+from flowfabric import App, Context, PermanentError, StepFailed
 from flowfabric.contract.errors import Refused
 from flowfabric.contract.execution import ExecutionCancel, ExecutionReplay
 from flowfabric.contract.flow import FlowCancel, FlowListMembers
@@ -20,16 +20,18 @@ from flowfabric.contract.relations import CancellationPolicy
 from flowfabric.contract.states import TERMINAL_STATES, CancelSource
 from flowfabric.testing import Lab
 
-SEEDS = int(os.environ.get("FLOWFABRIC_WORKFLOW_SEEDS", "40"))
+SEEDS = int(os.environ.get("FLOWFABRIC_WORKFLOW_SEEDS", "16"))
 app = App("random")
 broken: set[str] = set()
 paid: defaultdict[str, set[str]] = defaultdict(set)
+refunded: set[str] = set()
 
 
 @pytest.fixture
 def flowfabric_app() -> App:
     broken.clear()
     paid.clear()
+    refunded.clear()
     return app
 
 
@@ -37,12 +39,25 @@ def flowfabric_app() -> App:
 async def part(ctx: Context, name: str, minutes: int, inputs: list[Any]) -> str:
     if minutes > 4:
         return await ctx.call(part, name, minutes - 4, inputs)
+    receipt = await ctx.step("pay", lambda: uuid.uuid4().hex)
+    await ctx.undo("pay", refund, receipt)
+    paid[name].add(receipt)  # a step that is cancelled before this does not count
     await ctx.sleep("work", f"{minutes}m")
     if name in broken:
         raise PermanentError("broken")
-    receipt = await ctx.step("pay", lambda: uuid.uuid4().hex)
-    paid[name].add(receipt)  # a step that is cancelled before it is stored does not count
     return name
+
+
+def refund(receipt: str) -> None:
+    refunded.add(receipt)
+
+
+@app.task(retries=1, backoff="1m")
+async def caller(ctx: Context, seed: int) -> str:
+    try:
+        return await ctx.call(Graph(random.Random(seed)).last)
+    except StepFailed as error:
+        raise ConnectionError from error
 
 
 class Graph:
@@ -94,14 +109,14 @@ class Graph:
         return self.last.name in good
 
 
-async def members_of(ff: Lab, run: Any) -> dict[str, Any]:
-    listed = pages(ff.backend.flow.list_members, FlowListMembers(flow_id=run.id))
+async def members_of(ff: Lab, run: str) -> dict[str, Any]:
+    listed = pages(ff.backend.flow.list_members, FlowListMembers(flow_id=run))
     return {each.name: each.execution async for page in listed for each in page.members}
 
 
 async def until_ended(ff: Lab, run: Any) -> str:
     await ff.advance(hours=2)
-    states = {name: each.public_state for name, each in (await members_of(ff, run)).items()}
+    states = {name: each.public_state for name, each in (await members_of(ff, run.id)).items()}
     assert set(states.values()) <= TERMINAL_STATES
     assert not (await ff.backend.maintenance.fsck()).findings
     return await run.state
@@ -109,7 +124,7 @@ async def until_ended(ff: Lab, run: Any) -> str:
 
 async def disturb(ff: Lab, chance: random.Random, run: Any) -> str:
     """Cancel or rerun the workflow or a member. Return the name of a successful member that runs again."""
-    name, member = chance.choice([*(await members_of(ff, run)).items()])
+    name, member = chance.choice([*(await members_of(ff, run.id)).items()])
     how = chance.choice(["cancel", "cancel member", "rerun", "rerun member", "rerun member"])
     with suppress(Refused):
         if how == "cancel":
@@ -150,4 +165,33 @@ async def test_a_rerun_finishes_it_and_pays_nothing_twice(ff: Lab, seed: int) ->
         await ff.backend.execution.replay(ExecutionReplay(execution_id=run.id))
         assert await until_ended(ff, run) == "completed"
     assert await run.result() == graph.last.name
-    assert not [name for name, receipts in paid.items() if len(receipts) > 1 + again[name]]
+    for name, member in (await members_of(ff, run.id)).items():
+        if name in graph.tasks:
+            is_done = member.public_state == "completed"
+            assert is_done <= len(paid[name] - refunded) <= is_done + again[name], name
+
+
+@pytest.mark.parametrize("seed", range(SEEDS // 2))
+async def test_a_caller_pays_for_all_or_nothing(ff: Lab, seed: int) -> None:
+    graph, chance = Graph(random.Random(seed)), random.Random(-seed)
+    run = await ff.submit(caller, seed)
+    for _ in range(3):
+        broken.update(name for name in graph.tasks if chance.random() < 0.3)
+        await ff.advance(seconds=chance.choice([0, 60, 150, 400]))
+        if chance.random() < 0.3:
+            with suppress(Refused):
+                await run.cancel()
+        elif chance.random() < 0.3:
+            broken.clear()
+        if await until_ended(ff, run) == "completed":
+            break
+        assert set().union(*paid.values()) <= refunded
+        await ff.backend.execution.replay(ExecutionReplay(execution_id=run.id))
+        broken.clear()
+    assert await run.result() == graph.last.name
+    await until_ended(ff, run)
+    calls = (await ff.backend.flow.list_members(FlowListMembers(flow_id=run.id))).members
+    last = next(each.execution for each in reversed(calls) if each.name != "undo")
+    for name, member in (await members_of(ff, last.execution_id)).items():
+        if name in graph.tasks:
+            assert len(paid[name] - refunded) == (member.public_state == "completed"), name

@@ -15,7 +15,8 @@ from flowfabric.contract.errors import (
     InvalidInput,
 )
 from flowfabric.contract.flow import AlreadyMember, MemberAdded
-from tests.conformance.flow.building import flow_id, member, opened, run, state
+from flowfabric.contract.ids import mint_uuid
+from tests.conformance.flow.building import flow_id, member, opened, run, state, states
 from tests.conformance.world import World
 
 
@@ -77,3 +78,16 @@ async def test_whole_flows_are_sealed(world: World) -> None:
     await world.execution.cancel(late)
     assert await run(world) == ["b"]
     assert await state(world, flow) == "completed"
+
+
+@pytest.mark.parametrize("need", [2, 3])
+async def test_a_quorum_waits_for_its_edges(world: World, need: int) -> None:
+    """Fewer edges than it needs are no failure yet."""
+    flow, made = await opened(world, "a", "b", "c", "quorum")
+    own = {"flow_id": flow, "downstream_execution_id": made["quorum"]}
+    await world.edge.set_policy(**own, need=need)
+    for name in "abc":
+        await world.edge.stage(**own, edge_id=mint_uuid(), upstream_execution_id=made[name])
+        await world.advance(0)
+        assert await states(world, flow) == {**dict.fromkeys("abc", "waiting"), "quorum": "waiting_children"}
+    assert (await run(world))[need] == "quorum"

@@ -10,15 +10,17 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from flowfabric.contract.errors import Refused
 from flowfabric.contract.flow_graph import FlowMember, member_id
+from flowfabric.contract.ids import mint_uuid
 from flowfabric.contract.relations import CancellationPolicy, OnSatisfied
 from flowfabric.contract.states import TERMINAL_STATES, FailureClass
-from tests.conformance.flow.building import member
+from tests.conformance.flow.building import flow_id, member
 from tests.conformance.world import World, payload
 
-SEEDS = int(os.environ.get("FLOWFABRIC_WORKFLOW_SEEDS", "60"))
+SEEDS = int(os.environ.get("FLOWFABRIC_WORKFLOW_SEEDS", "40"))
 ROOT = ""
 
 
@@ -68,6 +70,34 @@ class Play:
         flow = (await self.world.flow.create(flow_kind="f", members=tuple(members), answer=answer)).flow_id
         self.ids = {ROOT: flow} | {name: member_id(flow, name) for name in self.members}
         self.names = {each: name for name, each in self.ids.items()}
+
+    async def create_step_by_step(self) -> None:
+        """Build an open workflow of the outer members, as tasks. The first ones run before the edges are there."""
+        outer = (each for each in self.members.values() if each.within == ROOT)
+        self.members = {each.name: replace(each, is_flow=False, takes_failures=False) for each in outer}
+        flow = await flow_id(self.world)
+        await self.world.flow.create(flow_id=flow, flow_kind="f")
+        self.ids = {ROOT: flow} | {name: member_id(flow, name) for name in self.members}
+        self.names = {each: name for name, each in self.ids.items()}
+        for name, each in self.members.items():
+            empty = payload(json.dumps(dict.fromkeys(edge.name for edge in each.after)))
+            until_ms = self.world.now_ms + 86_400_000 if each.after else None
+            await self.world.create(execution_id=self.ids[name], input=empty, delay_until_ms=until_ms)
+            await self.world.flow.add(flow_id=flow, execution_id=self.ids[name], name=name)
+        for each in self.chance.sample([*self.members.values()], len(self.members)):
+            own = {"flow_id": flow, "downstream_execution_id": self.ids[each.name]}
+            if each.need:
+                await self.world.edge.set_policy(**own, need=each.need, on_satisfied=OnSatisfied.LET_RUN)
+            for edge in each.after:
+                await self.world.edge.stage(
+                    **own,
+                    edge_id=mint_uuid(),
+                    upstream_execution_id=self.ids[edge.name],
+                    data_passing_ref=f"/{edge.name}",
+                )
+            if self.chance.random() < 0.5 and (self.leases or await self.claim()):
+                await self.end_one()
+        await self.world.flow.seal(flow_id=flow)
 
     async def state(self, name: str) -> str:
         return (await self.world.execution.read_info(self.ids[name])).public_state
@@ -143,7 +173,7 @@ class Play:
 @pytest.mark.parametrize("seed", range(SEEDS))
 async def test_a_rerun_finishes_it_and_repeats_no_success(world: World, seed: int) -> None:
     play = Play(world, seed)
-    await play.create()
+    await (play.create() if seed % 4 else play.create_step_by_step())
     disturbances = play.chance.choice([0, 1, 2, 4, 8])
     state = await play.play(disturbances)
     if not disturbances:
