@@ -14,7 +14,7 @@ from typing import Any
 from flowfabric import ResultTimeout, SubmitManyFailed, TaskCancelled, TaskExpired, TaskFailed
 from flowfabric.client.facade import Client
 from flowfabric.contract import budget, execution, quota, worker
-from flowfabric.contract.errors import FlowFabricError, OutcomeUnknown, Unavailable
+from flowfabric.contract.errors import ExecutionNotTerminal, FlowFabricError, OutcomeUnknown, Unavailable
 from flowfabric.contract.execution_changes import (
     ExecutionBlock,
     ExecutionChangePriority,
@@ -220,6 +220,15 @@ class RunOperator:
 
     async def rerun(self, *_: Any) -> None:
         await self.run.rerun()
+
+    async def start_over(self, chance: random.Random, _: Any) -> None:
+        """Cancel the run, and rerun it as soon as that is allowed."""
+        await try_once(self.run.cancel(BY_OPERATOR))
+        for _ in range(5):
+            await pause(chance.choice([0, 0.001, 1, 4]))
+            with contextlib.suppress(ExecutionNotTerminal):
+                await self.run.rerun()
+                return
 
     async def rerun_from(self, _: Any, op: Any) -> None:
         await self.run.rerun(from_step=op["step"])

@@ -102,14 +102,18 @@ def check_budgets(outcome: Outcome, history: History) -> None:
         def reports(event: str, namespace: str = namespace) -> list[Any]:
             return [note for note in history.notes[event] if note.namespace == namespace]
 
-        spent = [note for note in reports("spent") if note.kind == "paid"]
+        spent = [note for note in reports("spent") if note.kind in tasks.PAID]
         least = sum(note.tokens for note in spent)
         most = sum(note.tokens for note in reports("spending") if _may_be_paid(outcome, note.run))
         if not least <= budget.used.get("tokens", 0) <= most:
             history.violate("a budget counts wrongly", (least, budget.used, most))
         changes = [(at, command) for at, name, command in history.requests if name == "budget.change"]
         for note in reports("start") if outcome.is_clock_steady else ():
-            if note.kind == "paid" and note.start == 1 and (span := _lease_span(outcome, note)) is not None:
+            if (
+                note.kind in tasks.PAID
+                and note.start == 1
+                and (span := _lease_span(outcome, note)) is not None
+            ):
                 hard = max(
                     [tasks.BUDGET, *(command.hard["tokens"] for at, command in changes if at <= note.t)]
                 )
@@ -118,9 +122,21 @@ def check_budgets(outcome: Outcome, history: History) -> None:
                     history.violate("a run begins past its budget", (used, hard), note.run)
 
 
+def check_hard_limits(outcome: Outcome, history: History) -> None:
+    """After a step that has passed a hard limit, its task begins no other one before the limit is changed."""
+    changes = ("budget.change", "budget.reset", "budget.delete")
+    until = min((at for at, name, _ in history.requests if name in changes), default=NEVER)
+    for note in history.notes["spent"] if outcome.has_all_writes else ():
+        if note.kind in tasks.PAID and note.tokens > tasks.BUDGET and "." not in note.name:
+            for each in history.notes["begin"]:
+                is_later = (each.run, each.epoch) == (note.run, note.epoch) and note.t < each.t < until
+                if is_later and ": tell " not in each.name:
+                    history.violate("a step begins past a hard limit", each.name, note.run)
+
+
 def _may_be_paid(outcome: Outcome, run: str) -> bool:
     lineage = [each.info for each in outcome.lineage(run)]
-    return not lineage or lineage[-1].flow_id is not None or any(info.kind == "paid" for info in lineage)
+    return not lineage or lineage[-1].flow_id is not None or any(info.kind in tasks.PAID for info in lineage)
 
 
 CHECKS = [check for name, check in tuple(globals().items()) if name.startswith("check_")]

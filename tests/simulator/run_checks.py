@@ -112,6 +112,15 @@ def check_reruns(outcome: Outcome, history: History) -> None:
                 history.violate("a rerun gets an undone result", note, note.run)
 
 
+def check_rerun_members(outcome: Outcome, history: History) -> None:
+    """Former failures of other members do not cancel a member that is rerun."""
+    for run_id, run in outcome.runs.items():
+        for rerun, end in pairwise(run.lease_events):
+            is_at_once = rerun.name.value == "replay_initiated" and end.at_ms == rerun.at_ms
+            if is_at_once and end.reason == "sibling_quorum_impossible":
+                history.violate("a member is cancelled by its rerun", end, run_id)
+
+
 def check_step_counts(outcome: Outcome, history: History) -> None:
     """A worker sends the number of steps only with new names. Valkey and Postgres rely on that."""
     stored: dict[tuple[str, str], Any] = {}

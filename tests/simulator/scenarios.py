@@ -14,7 +14,7 @@ from typing import Any
 
 from tests.simulator.clients import ON_NAMESPACES, ON_RUNS
 from tests.simulator.faults import FAULTS
-from tests.simulator.tasks import OPTIONS, RENAMED, Item
+from tests.simulator.tasks import BUDGET, OPTIONS, PAID, RENAMED, Item
 
 Event = dict[str, Any]
 
@@ -28,6 +28,7 @@ ITEMS = {
 FREQUENT = {
     "cancel": 5,
     "rerun": 5,
+    "start_over": 3,
     "signal": 6,
     "deadline": 3,
     "unblock": 2,
@@ -175,7 +176,7 @@ class _Drawer:
             "kind": chance.choice(self.kinds),
             "plan": self.plan(0, ""),
         }
-        if event["kind"] == "paid":
+        if event["kind"] in PAID:
             event["plan"].insert(0, self.item("spend", "", 0))
         if event["kind"] == "trimmed":
             event["plan"].insert(0, self.item("stream", "", 0))
@@ -316,6 +317,7 @@ class _Drawer:
             case "callback":
                 item |= maybe(1, seconds=[0, 0, 1, 3], timeout=[2, 10])
             case "sleep" | "delay" | "back_off" | "idle":
+                item |= maybe(0.4 * (do == "delay"), for_calls=[1])
                 item |= maybe(1, seconds=[1, 2, 3, 5])
             case "wait":
                 item |= maybe(0.3, signers=[2]) | maybe(0.5, links=[1]) | maybe(0.6, timeout=[1, 2, 5, 10])
@@ -326,6 +328,7 @@ class _Drawer:
                 item |= maybe(1, count=[1, 2, 5, 9], flush=[0, 1])
             case "spend":
                 item |= maybe(1, tokens=[1, 3, 6, 12], seconds=[0, 1]) | maybe(0.3, reserve=[2, 5])
+                item |= maybe(0.1, tokens=[BUDGET + 1])
             case "fail":
                 item |= maybe(0.6, times=[1, 2])
             case "call":

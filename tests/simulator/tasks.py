@@ -36,6 +36,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "rated": {**_RETRIES, "rate": f"{RATE}/{RATE_WINDOW_S}s"},
     "run_rated": {**_RETRIES, "run_rate": f"{RATE}/{RATE_WINDOW_S}s"},
     "paid": {**_RETRIES, "budget": "tokens", "estimate": {"tokens": ESTIMATE}},
+    "paid_threaded": {**_RETRIES, "budget": "tokens", "estimate": {"tokens": ESTIMATE}},
     "brief": {**_RETRIES, "keep": "5s"},
     "trimmed": {**_RETRIES, "stream": StreamPolicy(retention_maxlen=3, retention_ttl_ms=2_000)},
     "threaded": {**_RETRIES, "max_running": MAX_RUNNING["threaded"], "timeout": "8s"},
@@ -45,6 +46,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "careful": {**_RETRIES, "on_changed_steps": "ask"},
     "special": {**_RETRIES, "requires": ["gpu"], "max_concurrency": 2},
 }
+PAID = ("paid", "paid_threaded")
 RENAMED = {"moved": "moved-renamed"}
 
 
@@ -63,7 +65,7 @@ def app(version: int) -> App:
         changed = {"max_running": 1} if (kind, version) == ("capped", 2) else {}
         if version == 2 and kind in RENAMED:
             changed = {"name": RENAMED[kind], "formerly": kind}
-        made.task(in_thread if kind == "threaded" else on_loop, **{"name": kind} | options | changed)
+        made.task(in_thread if kind.endswith("threaded") else on_loop, **{"name": kind} | options | changed)
     return made
 
 
@@ -355,7 +357,9 @@ class Interpreter:
     async def do_delay(self, item: Item) -> None:
         if History.current.count(self.ctx.execution_id, item["name"]) == 1:
             self.note("delays")
-            await _result(self.ctx.delay(item["seconds"]))
+            await _result(
+                self.ctx.wait_children() if "for_calls" in item else self.ctx.delay(item["seconds"])
+            )
 
     async def do_progress(self, item: Item) -> None:
         self.ctx.log.info(item["name"])
@@ -479,11 +483,12 @@ class Interpreter:
             await pause(item["seconds"])
             self.note("spending", tokens=tokens)
             await _result((ctx.report_usage if self.is_plain else ctx.usage.report)(tokens=tokens))
-            self.note("spent", tokens=tokens)
+            self.note("spent", tokens=tokens, name=item["name"])
             return tokens
 
         if self.is_plain:
-            return ctx.step(item["name"], lambda: _blocking(buy()))
+            with ctx.reserve(tokens=item["reserve"]) if "reserve" in item else contextlib.nullcontext():
+                return ctx.step(item["name"], lambda: _blocking(buy()))
         if "reserve" not in item:
             return await ctx.step(item["name"], buy)
         async with ctx.reserve(tokens=item["reserve"]):
