@@ -2,13 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 from time import process_time
 
-from flowfabric import App, Context
-from flowfabric.testing import embedded
-from flowfabric.worker import Worker
+import pytest
+
+from flowfabric import App, Context, PermanentError, TaskFailed
+from flowfabric.contract import limits
+from flowfabric.contract.conditions import NODES_MAX
+from flowfabric.contract.execution import ExecutionDescribe, ExecutionReplay
+from flowfabric.testing import Lab, embedded
+from flowfabric.worker import Worker, undoing_called
 
 app = App("many")
+refunded: list[int] = []
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    refunded.clear()
+    return app
 
 
 @app.task
@@ -39,3 +52,52 @@ def test_a_part_costs_the_same_in_a_large_flow() -> None:
     """Names and results are found without going through all others."""
     cost_of_a_part(100)
     assert cost_of_a_part(4_000) < 4 * cost_of_a_part(400)
+
+
+@app.task
+async def pays(ctx: Context, number: int) -> int:
+    await ctx.undo("pay", refunded.append, number)
+    await ctx.sleep("work", "1s")
+    return number
+
+
+@app.task
+async def calls(ctx: Context, way: str, count: int) -> None:
+    if way == "in turn":
+        for number in range(count):
+            await ctx.call(pays, number)
+    elif way == "together":
+        await asyncio.gather(*(ctx.call(pays, number) for number in range(count)))
+    else:
+        await ctx.map(pays, range(count))
+    await ctx.sleep("after", "1s")
+    raise PermanentError("all is done")
+
+
+@pytest.mark.parametrize("way", ["in turn", "together", "map", "large map"])
+async def test_more_calls_than_waits(ff: Lab, monkeypatch: pytest.MonkeyPatch, way: str) -> None:
+    """Calls do not count towards the limit of waits, and neither do the calls of their undoing."""
+    monkeypatch.setattr(limits, "WAITPOINTS_MAX", 5)
+    monkeypatch.setattr(limits, "SIGNALS_PER_WAITPOINT_MAX", 5)
+    monkeypatch.setattr(undoing_called, "ONE_BY_ONE_MAX", 5 if way == "large map" else 100)
+    run = await ff.submit(calls, way, 12)
+    for times in (1, 2):
+        with pytest.raises(TaskFailed, match="all is done"):
+            await run.result()
+        await ff.advance(minutes=1)
+        assert sorted(refunded) == sorted([*range(12)] * times)
+        undoing = (await ff.backend.execution.describe(ExecutionDescribe(execution_id=run.id))).undoing
+        assert undoing.public_state == "completed"
+        await ff.backend.execution.replay(ExecutionReplay(execution_id=run.id))
+
+
+@app.task
+async def waits(ctx: Context, count: int) -> None:
+    await asyncio.gather(*(ctx.wait_for_signal(f"answer {number}") for number in range(count)))
+
+
+async def test_too_many_waits_at_once(ff: Lab) -> None:
+    """The run fails with the reason. Its worker does not drop it, so that the next one tries the same."""
+    with pytest.raises(TaskFailed, match=f"cannot wait: a condition has at most {NODES_MAX} nodes"):
+        await (await ff.submit(waits, NODES_MAX)).result()
+    assert await (await ff.submit(waits, NODES_MAX - 1)).state == "suspended"

@@ -17,6 +17,8 @@ class CallNames:
         self._taken: set[str] = set()
         self.first_arguments: dict[str, str] = {}
         """By the names of calls that were given up: the digests of the arguments that they stand for."""
+        self._lowest: Final[dict[str, int]] = {}
+        """By name: all lower numbers are taken."""
         self.formerly: dict[str, Sequence[str]] = {}
         """The former names of the called tasks that have any."""
         self.inherited: set[str] = set()
@@ -36,10 +38,12 @@ class CallNames:
 
     def next_free(self, name: str) -> str:
         """Return a name, with a number from its second use on."""
-        found, number = name, 1
-        while found in self._requested or found in self._taken:
+        number = self._lowest.get(name, 1)
+        while _numbered(name, number) in self._taken:
             number += 1
-            found = f"{name} ({number})"
+        self._lowest[name] = number
+        while (found := _numbered(name, number)) in self._requested or found in self._taken:
+            number += 1
         return found
 
     def take(self, name: str) -> str:
@@ -50,3 +54,8 @@ class CallNames:
     def free(self, name: str) -> None:
         """Free a name: the handler has given the call up, and may make it again."""
         self._taken.discard(name)
+        self._lowest.clear()
+
+
+def _numbered(name: str, number: int) -> str:
+    return name if number == 1 else f"{name} ({number})"

@@ -19,6 +19,7 @@ from flowfabric.contract.execution import (
     ExecutionSnapshot,
 )
 from flowfabric.contract.flow import MemberInfo
+from flowfabric.contract.flow_graph import FlowMember
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG
 from flowfabric.contract.states import TERMINAL_STATES, PublicState, TerminalOutcome
@@ -32,6 +33,8 @@ from flowfabric.worker.steps import steps_of
 from flowfabric.worker.undo import undoer_of
 
 LOOK_AGAIN_S: Final = 2.0
+ONE_BY_ONE_MAX: Final = 1_000
+"""More tasks that are undone at once make one workflow: each end of a call reads the caller's other calls."""
 _TO_UNDO: Final = TERMINAL_STATES | {PublicState.ACTIVE}
 """A cancelled workflow may let a running task finish after its caller has ended."""
 
@@ -62,9 +65,9 @@ async def called_by(run: Attempt, ended: ExecutionSnapshot) -> list[Call]:
         if member.name == UNDOER:
             if info.execution_id != run.lease.execution_id:
                 undone |= {
-                    each.execution.tags.get(UNDOES_TAG, "")
-                    for each in await read_members(run.reads, info.execution_id)
-                    if each.execution.public_state is PublicState.COMPLETED
+                    each.tags.get(UNDOES_TAG, "")
+                    async for each in _called_tasks(run, info.execution_id)
+                    if each.public_state is PublicState.COMPLETED
                 }
         elif info.created_at_ms >= kept_ms and not (member.outlives and has_succeeded):
             parts = [each async for each in _tasks_in(run, member)]
@@ -80,22 +83,27 @@ async def called_by(run: Attempt, ended: ExecutionSnapshot) -> list[Call]:
 async def undo_called(run: Attempt, called: Call, name: str) -> None:
     """Undo the tasks of a call, the last one first, or all at once if none has waited for another."""
     failures: list[HandlerError] = []
-    to_undo = [each for each in called.tasks if each.public_state is PublicState.COMPLETED]
-    if len(to_undo) < len(called.tasks):  # the others do so by themselves, or still run
-        raise await run.pause_until(LOOK_AGAIN_S)
+    if any(each.public_state is not PublicState.COMPLETED for each in called.tasks):
+        raise await run.pause_until(LOOK_AGAIN_S)  # such tasks undo their own deeds, or still run
 
-    async def undo(info: ExecutionInfo) -> None:
-        place = "" if len(called.tasks) == 1 else f" {called.tasks.index(info)}"
+    async def undo(number: int) -> None:
+        info, place = called.tasks[number], "" if len(called.tasks) == 1 else f" {number}"
         try:
-            await _undo_one(run, f"{name}: {info.kind}{place}", info.execution_id)
+            member = await _undoer(run, info)
+            await calls.call(
+                steps_of(run), f"{name}: {info.kind}{place}", lambda: (member,), RawTask(info.kind)
+            )
         except HandlerError as error:
             failures.append(error)
 
-    if called.is_ordered:
-        for info in reversed(to_undo):
-            await undo(info)
+    if not called.is_ordered and len(called.tasks) > ONE_BY_ONE_MAX:
+        members = [replace(await _undoer(run, each), name=each.execution_id) for each in called.tasks]
+        await calls.call(steps_of(run), f"{name}: all", lambda: members, RawTask(name))
+    elif called.is_ordered:
+        for number in reversed(range(len(called.tasks))):
+            await undo(number)
     else:
-        await asyncio.gather(*map(undo, to_undo))
+        await asyncio.gather(*map(undo, range(len(called.tasks))))
     if failures:
         raise PermanentError("; ".join(map(str, failures))) from ExceptionGroup("not undone", failures)
 
@@ -104,13 +112,13 @@ async def check_may_undo(run: Attempt, execution_id: ExecutionId) -> None:
     """Refuse an undoing that the store has not begun: any client may submit a run with that tag."""
     undoer, undone = run.lease.execution_id, execution_id
     while True:
-        above = (await _info(run, undoer)).flow_id
+        above = await _caller_of(run, undoer)
         if above == undone:
             return
         caller = await _caller_of(run, undone)
         if above is None or caller is None or (await _info(run, above)).tags.get(UNDOES_TAG) != caller:
             raise PermanentError(f"this run does not undo {execution_id}", category="not_undone")
-        undoer, undone = ExecutionId(above), caller
+        undoer, undone = above, caller
 
 
 async def _caller_of(run: Attempt, execution_id: ExecutionId) -> ExecutionId | None:
@@ -139,7 +147,14 @@ async def _tasks_in(run: Attempt, member: MemberInfo) -> AsyncGenerator[MemberIn
         yield member
 
 
-async def _undo_one(run: Attempt, name: str, execution_id: ExecutionId) -> None:
-    ended = await run.reads.execution.describe(ExecutionDescribe(execution_id=execution_id))
-    member = undoer_of(ended)
-    await calls.call(steps_of(run), name, lambda: (member,), RawTask(ended.kind))
+async def _undoer(run: Attempt, info: ExecutionInfo) -> FlowMember:
+    return undoer_of(await run.reads.execution.describe(ExecutionDescribe(execution_id=info.execution_id)))
+
+
+async def _called_tasks(run: Attempt, caller: ExecutionId) -> AsyncGenerator[ExecutionInfo]:
+    for member in await read_members(run.reads, caller):
+        if member.execution.lane == FLOW_LANE:
+            async for each in _called_tasks(run, member.execution.execution_id):
+                yield each
+        else:
+            yield member.execution

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from flowfabric.contract import limits
 from flowfabric.contract.conditions import AnyOf, Condition, Count, Single, keys_of
 from flowfabric.contract.errors import FlowFabricError
 from flowfabric.contract.relations import called_by
@@ -97,6 +98,8 @@ class OpenWaits:
         is_approval = SuspensionReason.WAITING_FOR_APPROVAL in reasons
         lease = self._run.lease
         condition, children = _condition_of(waits, gathered), self._steps.calls.children
+        keys = keys_of(condition)
+        called = [child for key, child in children.items() if key in keys]
         pause = PauseRequested(None)
         pause.suspend = Suspend(
             execution_id=lease.execution_id,
@@ -105,7 +108,7 @@ class OpenWaits:
             reason=SuspensionReason.WAITING_FOR_APPROVAL if is_approval else reasons[0],
             timeout_at_ms=min(ends, default=None),
             timeout_behavior=TimeoutBehavior.RESUME,
-            calls=tuple(children[key] for key in sorted(keys_of(condition) & children.keys())),
+            calls=tuple(called[-limits.WAITPOINTS_MAX :]),  # a failover loses the latest
         )
         self._run.pause = pause
         return pause
@@ -169,7 +172,8 @@ def _condition_of(waits: Sequence[OpenWait], together: Collection[str]) -> Condi
             (gathered if wait.name in together else single).append(condition.waitpoint)
     if gathered:
         waitpoints = tuple(gathered)
-        members.append(Count(n=len(gathered), distinct="waitpoints", waitpoints=waitpoints))
+        enough = min(len(gathered), limits.SIGNALS_PER_WAITPOINT_MAX)  # then it waits again for the rest
+        members.append(Count(n=enough, distinct="waitpoints", waitpoints=waitpoints))
         members += [Count(n=1, waitpoints=waitpoints, name=outcome.value) for outcome in _NO_SUCCESS]
     if single:
         members.append(
