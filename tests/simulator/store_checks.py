@@ -82,7 +82,8 @@ async def _fsck(backend: Any, history: History) -> None:
 async def check_sweep(cluster: Any, history: History) -> None:
     """A sweep leaves each large value that a kept run refers to, and no others once all runs are gone."""
     backend, place = cluster.backend, cluster.payloads
-    await sweep(backend, place, after_s=0)
+    for _ in range(1 if TOKEN_FOLDER in [each async for each in place.folders()] else 2):
+        await sweep(backend, place, after_s=0)  # the first one ever only marks the place
     folders = {folder async for folder in place.folders()} - {TOKEN_FOLDER}
     runs = await list_runs(backend)
     # After a call that was cut off, the inputs of its ended runs go with the caller.

@@ -194,7 +194,7 @@ def check_errors(outcome: Outcome, history: History) -> None:
     for run_id, run in outcome.runs.items():
         if run.state == "failed" and run.result.category not in CATEGORIES:
             is_excused = run.result.category == "not_undone" and _may_not_undo(run.result, outcome, history)
-            if not is_excused and not outcome.may_be_forgotten(run_id):
+            if not is_excused and not outcome.may_be_forgotten(run.info.tags.get(UNDOES_TAG, run_id)):
                 history.violate(f"a run fails as {run.result.category}", run.result, run_id)
 
 
