@@ -56,6 +56,16 @@ async def pauses(ctx: Context) -> bool:
 
 
 @app.task
+async def many_waits(ctx: Context) -> None:
+    await asyncio.gather(*(ctx.wait_for_signal(f"{number:500}") for number in range(150)))
+
+
+async def test_a_large_condition_fits_into_a_request() -> None:
+    async with behind_proxy() as (rig, _, proxy), working(proxy.url):
+        await rig.until_state(await rig.submit(many_waits), PublicState.SUSPENDED)
+
+
+@app.task
 async def waits(ctx: Context) -> None:
     seen.append(ctx)
     try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from time import process_time
+from typing import Any
 
 import pytest
 
@@ -89,6 +90,20 @@ async def test_more_calls_than_waits(ff: Lab, monkeypatch: pytest.MonkeyPatch, w
         undoing = (await ff.backend.execution.describe(ExecutionDescribe(execution_id=run.id))).undoing
         assert undoing.public_state == "completed"
         await ff.backend.execution.replay(ExecutionReplay(execution_id=run.id))
+
+
+async def test_an_undoing_goes_on_as_it_has_begun(ff: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An earlier release undid large maps one by one."""
+    begin = undoing_called._undoer
+
+    async def upgrades(*args: Any) -> Any:
+        monkeypatch.setattr(undoing_called, "ONE_BY_ONE_MAX", 5)
+        return await begin(*args)
+
+    monkeypatch.setattr(undoing_called, "_undoer", upgrades)
+    await ff.submit(calls, "map", 12)
+    await ff.advance(minutes=1)
+    assert sorted(refunded) == [*range(12)]
 
 
 @app.task

@@ -33,7 +33,7 @@ from flowfabric.worker.steps import steps_of
 from flowfabric.worker.undo import undoer_of
 
 LOOK_AGAIN_S: Final = 2.0
-ONE_BY_ONE_MAX: Final = 1_000
+ONE_BY_ONE_MAX: Final = 100
 """More tasks that are undone at once make one workflow: each end of a call reads the caller's other calls."""
 _TO_UNDO: Final = TERMINAL_STATES | {PublicState.ACTIVE}
 """A cancelled workflow may let a running task finish after its caller has ended."""
@@ -96,7 +96,11 @@ async def undo_called(run: Attempt, called: Call, name: str) -> None:
         except HandlerError as error:
             failures.append(error)
 
-    if not called.is_ordered and len(called.tasks) > ONE_BY_ONE_MAX:
+    if (
+        not called.is_ordered
+        and len(called.tasks) > ONE_BY_ONE_MAX
+        and not await _has_begun_singly(run, name)
+    ):
         members = [replace(await _undoer(run, each), name=each.execution_id) for each in called.tasks]
         await calls.call(steps_of(run), f"{name}: all", lambda: members, RawTask(name))
     elif called.is_ordered:
@@ -145,6 +149,12 @@ async def _tasks_in(run: Attempt, member: MemberInfo) -> AsyncGenerator[MemberIn
                 yield task
     elif member.can_be_undone and info.public_state in _TO_UNDO:
         yield member
+
+
+async def _has_begun_singly(run: Attempt, name: str) -> bool:
+    """Say whether an earlier release has begun to undo the tasks of a call one by one."""
+    names = {each.name for each in await read_members(run.reads, run.lease.execution_id)}
+    return any(each.startswith(f"{name}: ") for each in names - {f"{name}: all"})
 
 
 async def _undoer(run: Attempt, info: ExecutionInfo) -> FlowMember:
