@@ -13,7 +13,7 @@ from flowfabric.contract import limits
 from flowfabric.contract.conditions import NODES_MAX
 from flowfabric.contract.execution import ExecutionDescribe, ExecutionReplay
 from flowfabric.testing import Lab, embedded
-from flowfabric.worker import Worker, undoing_called
+from flowfabric.worker import Worker, journal, undoing_called
 
 app = App("many")
 refunded: list[int] = []
@@ -104,6 +104,19 @@ async def test_an_undoing_goes_on_as_it_has_begun(ff: Lab, monkeypatch: pytest.M
     await ff.submit(calls, "map", 12)
     await ff.advance(minutes=1)
     assert sorted(refunded) == [*range(12)]
+
+
+@app.task(retries=1, backoff="1s")
+async def is_retried(ctx: Context) -> int:
+    if not ctx.attempt:
+        raise ConnectionError
+    return await ctx.call(one, 1)
+
+
+async def test_a_retry_does_not_read_all_calls(ff: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A run that begins anew has ever more of them."""
+    monkeypatch.delattr(journal, "read_members")
+    assert await (await ff.submit(is_retried)).result() == 1
 
 
 @app.task
