@@ -102,7 +102,8 @@ async def check_sweep(cluster: Any, history: History) -> None:
         found = repr(await asyncio.gather(*reads, return_exceptions=True))
         if gone := {*map(folder_of, re.findall(r'"run":"([^"]+)","digest"', found))} - folders - unsure:
             history.violate("a large value is removed too soon", gone, info.execution_id)
-    if folders and not runs:
+    is_too_soon = history.had("clock_jump") and not history.notes["submitted"]  # no retention has passed
+    if folders and not runs and not is_too_soon:
         history.violate("large values outlast their runs", folders)
 
 

@@ -225,11 +225,13 @@ def _may_not_undo(result: Any, outcome: Outcome, history: History) -> bool:
 
 def check_warnings(outcome: Outcome, history: History) -> None:
     """Correct code is not warned of. Events of the worker's own have names, and warnings about code are sentences."""
+    # A branch that has paused the run ends at once at the next start, before the others of its race begin.
+    paused = {note.run for note in history.notes["delays"] if note.is_in_race}
     for line in history.warnings:
         found = re.search(r"event=['\"]([^=]* [^=]* [^=]* .*) execution_id='([^']+)'", line)
         if not found or not outcome.is_one_story(found[2]) or _has_changed(history, found[2]):
             continue
-        if not _is_left_by_gather(history, found[2], found[1]):
+        if found[2] not in paused and not _is_left_by_gather(history, found[2], found[1]):
             history.violate("correct code is warned of", found[1], found[2])
 
 

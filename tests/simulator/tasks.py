@@ -356,7 +356,7 @@ class Interpreter:
 
     async def do_delay(self, item: Item) -> None:
         if History.current.count(self.ctx.execution_id, item["name"]) == 1:
-            self.note("delays")
+            self.note("delays", is_in_race="may_be_cut" in item)
             await _result(
                 self.ctx.wait_children() if "for_calls" in item else self.ctx.delay(item["seconds"])
             )

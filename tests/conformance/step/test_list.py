@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from flowfabric.contract.step import ModelUse, StepDone
 from tests.conformance.world import World, payload, retrying
 
@@ -19,7 +21,8 @@ async def test_what_a_run_keeps(world: World) -> None:
     await world.execution.fail(lease)
     await world.execution.fail(await world.claim_one())
     await world.execution.replay(lease.execution_id)
-    assert await world.step.list(lease.execution_id) == before
+    assert not before.was_rerun
+    assert await world.step.list(lease.execution_id) == replace(before, was_rerun=True)
     world.clock.advance(1)
     await world.execution.complete(await world.claim_one())
     await world.execution.replay(lease.execution_id)
