@@ -17,7 +17,7 @@ class CallNames:
         self._taken: set[str] = set()
         self.first_arguments: dict[str, str] = {}
         """By the names of calls that were given up: the digests of the arguments that they stand for."""
-        self._lowest: Final[dict[str, int]] = {}
+        self._lowest: dict[str, int] = {}
         """By name: all lower numbers are taken."""
         self.formerly: dict[str, Sequence[str]] = {}
         """The former names of the called tasks that have any."""
