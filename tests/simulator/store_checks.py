@@ -90,6 +90,8 @@ async def check_sweep(cluster: Any, history: History) -> None:
     has_got = {(note.run, note.name) for note in history.notes["got"]}
     names = {(call.execution_id, call.name) for call in history.requested("flow.call") if not call.undoes}
     unsure = {folder_of(caller) for caller, _ in names - has_got}
+    cut_off = (call for call in history.called("flow.call") if isinstance(call.reply, Exception))
+    unsure |= {folder_of(call.command.execution_id) for call in cut_off}
     for info in runs:
         run = {"execution_id": info.execution_id}
         reads = (
