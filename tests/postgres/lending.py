@@ -116,6 +116,15 @@ class Lender:
     ) -> _Server | None:
         """Have a client log in by itself; None when it is refused, or only wants something cancelled."""
         server = _Server(*await asyncio.open_connection(HOST, self._target))
+        try:
+            return await self._relay_login(server, reader, writer, startup)
+        except BaseException:  # the client may leave in the middle
+            server.writer.transport.abort()
+            raise
+
+    async def _relay_login(
+        self, server: _Server, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, startup: bytes
+    ) -> _Server | None:
         server.writer.write(startup)
         is_in = False
         while struct.unpack("!I", startup[4:8])[0] == _STARTUP:
