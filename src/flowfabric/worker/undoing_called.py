@@ -65,12 +65,17 @@ async def called_by(run: Attempt, ended: ExecutionSnapshot) -> list[Call]:
         if member.name == UNDOER:
             if info.execution_id != run.lease.execution_id:
                 undone |= {
-                    each.tags.get(UNDOES_TAG, "")
-                    async for each in _called_tasks(run, info.execution_id)
-                    if each.public_state is PublicState.COMPLETED
+                    each.execution.tags.get(UNDOES_TAG, "")
+                    for call in await read_members(run.reads, info.execution_id)
+                    async for each in _tasks_in(run, call)
+                    if each.execution.public_state is PublicState.COMPLETED
                 }
         elif info.created_at_ms >= kept_ms and not (member.outlives and has_succeeded):
-            parts = [each async for each in _tasks_in(run, member)]
+            parts = [
+                each
+                async for each in _tasks_in(run, member)
+                if each.can_be_undone and each.execution.public_state in _TO_UNDO
+            ]
             tasks = sorted((each.execution for each in parts), key=lambda each: each.completed_at_ms or 0)
             is_ordered = any(each.upstream_count for each in parts)
             found.append(Call(member.name, info.created_at_ms, tasks, is_ordered))
@@ -141,13 +146,13 @@ async def _info(run: Attempt, execution_id: str) -> ExecutionInfo:
 
 
 async def _tasks_in(run: Attempt, member: MemberInfo) -> AsyncGenerator[MemberInfo]:
-    """Yield a task, or those of a workflow, that have something to undo."""
+    """Yield a task, or the tasks of a workflow at any depth."""
     info = member.execution
     if info.lane == FLOW_LANE:
         for each in await read_members(run.reads, info.execution_id):
             async for task in _tasks_in(run, each):
                 yield task
-    elif member.can_be_undone and info.public_state in _TO_UNDO:
+    else:
         yield member
 
 
@@ -159,12 +164,3 @@ async def _has_begun_singly(run: Attempt, name: str) -> bool:
 
 async def _undoer(run: Attempt, info: ExecutionInfo) -> FlowMember:
     return undoer_of(await run.reads.execution.describe(ExecutionDescribe(execution_id=info.execution_id)))
-
-
-async def _called_tasks(run: Attempt, caller: ExecutionId) -> AsyncGenerator[ExecutionInfo]:
-    for member in await read_members(run.reads, caller):
-        if member.execution.lane == FLOW_LANE:
-            async for each in _called_tasks(run, member.execution.execution_id):
-                yield each
-        else:
-            yield member.execution
