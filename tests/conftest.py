@@ -21,6 +21,8 @@ from flowfabric.backends import recent
 from flowfabric.contract.errors import Misuse
 from tests.valkey.servers import Cluster, Node
 
+pytest_plugins = ["tests.watchdog"]
+
 _QUIET: Final = (HealthCheck.too_slow, HealthCheck.data_too_large, HealthCheck.function_scoped_fixture)
 
 settings.register_profile(
