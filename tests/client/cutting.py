@@ -11,9 +11,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from unittest import mock
+
+from flowfabric.client import resend
 
 _BUSY_BODY = b'{"error":{"code":"unavailable","message":"busy","retryable":true,"details":{}}}'
 BUSY = (
@@ -194,3 +197,8 @@ async def cutting(upstream: int, port: int = 0) -> AsyncGenerator[CuttingProxy]:
             task.cancel()
         await asyncio.gather(*connections, return_exceptions=True)
         await server.wait_closed()
+
+
+def without_resends() -> AbstractContextManager[object]:
+    """Give up each call after one try. A short timeout would do that too, but a busy machine can miss it."""
+    return mock.patch.object(resend, "RESENDS_MAX", 1)

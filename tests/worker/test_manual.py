@@ -31,7 +31,7 @@ from flowfabric.contract.states import FrameMode, GrantPurpose, PublicState
 from flowfabric.contract.worker import WorkerList
 from flowfabric.server.run import running
 from flowfabric.worker import WorkerClient
-from tests.client.cutting import Cut, cutting
+from tests.client.cutting import Cut, cutting, without_resends
 from tests.worker.rig import Rig, opened, until
 
 
@@ -248,13 +248,13 @@ async def test_an_end_can_be_repeated_after_a_transport_error(cut: Cut) -> None:
     async with opened() as (rig, backend), running(backend, engine=False) as url:
         port = int(url.rpartition(":")[2])
         async with cutting(port) as proxy:
-            stores = HttpStores(proxy.url, timeout_s=0.3)
+            stores = HttpStores(proxy.url)
             execution_id = await rig.submit("any")
             async with client(stores, stores_factory=lambda: _another(proxy.url)) as worker:
                 task = await worker.claim_next()
                 assert task is not None
                 proxy.cut("/complete", cut, times=100)
-                with pytest.raises((OutcomeUnknown, Unavailable)):
+                with without_resends(), pytest.raises((OutcomeUnknown, Unavailable)):
                     await task.complete(b"1")
                 assert worker.held == 1
                 proxy.heal()
@@ -305,11 +305,11 @@ async def test_a_lease_found_again_is_renewed_in_time() -> None:
         running(backend, engine=False) as url,
         cutting(int(url.rpartition(":")[2])) as proxy,
     ):
-        stores = HttpStores(proxy.url, timeout_s=0.2)
+        stores = HttpStores(proxy.url)
         execution_id = await rig.submit("any")
-        async with client(stores, lease_ttl="2s", stores_factory=lambda: _another(url)) as worker:
+        async with client(stores, lease_ttl="3s", stores_factory=lambda: _another(url)) as worker:
             proxy.cut("/claim", Cut.REPLY, times=100)
-            with pytest.raises(OutcomeUnknown):
+            with without_resends(), pytest.raises(OutcomeUnknown):
                 await worker.claim_next()
             proxy.heal()
             lease = (await rig.describe(execution_id)).current_lease
@@ -319,7 +319,7 @@ async def test_a_lease_found_again_is_renewed_in_time() -> None:
             async def is_at(at_ms: int) -> bool:
                 return await backend.now_ms() > at_ms
 
-            await until(lambda: is_at(first_end - 300))
+            await until(lambda: is_at(first_end - 850))
             task = await worker.claim_next()
             assert task is not None
             await until(lambda: is_at(first_end + 100))
