@@ -16,7 +16,13 @@ from flowfabric.contract import limits
 from flowfabric.contract.attempt import AttemptList
 from flowfabric.contract.backend import Backend, Stores
 from flowfabric.contract.errors import Misuse
-from flowfabric.contract.execution import ExecutionCancel, ResultCancelled, ResultCompleted, ResultFailed
+from flowfabric.contract.execution import (
+    ExecutionCancel,
+    ExecutionSetTags,
+    ResultCancelled,
+    ResultCompleted,
+    ResultFailed,
+)
 from flowfabric.contract.lease import LeaseHistory
 from flowfabric.contract.states import CancelSource, PublicState
 from flowfabric.server.run import running
@@ -179,6 +185,29 @@ async def test_a_frame_of_an_attempt_that_is_over_is_not_waited_for() -> None:
             )
             with pytest.raises(Misuse, match="has ended"):
                 await asyncio.wait_for(seen[0], 10)
+
+
+async def test_the_largest_app_works_through_a_server() -> None:
+    """Its registration and its claims name all tasks; a run takes all the tags that it may have."""
+    largest = App("largest")
+
+    async def report(ctx: Context, note: str = "") -> None: ...
+
+    report.__doc__ = "x" * limits.TASK_ABOUT_BYTES_MAX
+    for n in range(limits.WORKER_KINDS_MAX):
+        last = largest.task(name=f"t{n}".ljust(limits.NAME_LENGTH_MAX, "x"), retries=5, max_running=3)(report)
+    tags = {f"shop.k{n}": "x" * limits.TAG_VALUE_BYTES_MAX for n in range(limits.TAGS_MAX)}
+    async with opened() as (rig, backend), running(backend, engine=False) as url:
+
+        async def another() -> Stores:
+            return HttpStores(url)
+
+        stores = HttpStores(url)
+        run = await rig.submit(last)
+        await stores.execution.set_tags(ExecutionSetTags(execution_id=run, tags=tags))
+        async with Worker(stores, largest, stores_factory=another):
+            assert isinstance(await rig.result(run), ResultCompleted)
+        await stores.close()
 
 
 async def test_a_result_is_kept_when_the_server_is_not_yet_back_for_good() -> None:

@@ -18,7 +18,7 @@ from flowfabric.worker.task import AnyTask
 from flowfabric.worker.values import encode_json
 
 SCHEMAS_BYTES_MAX = limits.BODY_SIGNAL_MAX // 2
-"""Of one worker: its registration has a size limit, and schemas that do not fit are left out."""
+"""Of one worker: earlier servers take a registration of 256 KiB. Schemas that do not fit are left out."""
 
 
 def describe(tasks: Sequence[AnyTask]) -> tuple[TaskDescription, ...]:
