@@ -60,6 +60,19 @@ async def test_a_deploy_and_an_operator() -> None:
             ]
 
 
+async def test_a_renamed_task_stays_paused() -> None:
+    """`formerly` takes the schedule along."""
+    before, after = App("shop"), App("shop")
+    before.task(name="a", schedule="@daily")(lambda: None)
+    after.task(name="b", schedule="@daily", formerly="a")(lambda: None)
+    async with embedded() as engine:
+        async with Worker(engine.backend, before):
+            await engine.client.schedules.pause("a")
+        async with Worker(engine.backend, after):
+            page = await engine.backend.schedule.list(ScheduleList())
+    assert [(each.name, each.is_paused) for each in page.schedules] == [("b", True)]
+
+
 @pytest.mark.parametrize(
     ("options", "said"),
     [

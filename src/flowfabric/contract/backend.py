@@ -70,7 +70,7 @@ DISPENSABLE: Final[Mapping[type[msgspec.Struct], tuple[str, ...]]] = {
     FlowCall: ("undone_at_ms",),
     FlowCreate: ("creator",),
     FlowMember: ("fairness_key", "weight"),
-    SchedulePublish: ("actor",),
+    SchedulePublish: ("actor", "renamed"),
     ScheduleSet: ("actor", "fairness_key", "weight"),
     ScheduleTrigger: ("actor",),
     StepsStore: ("after",),

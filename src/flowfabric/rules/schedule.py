@@ -82,8 +82,12 @@ def _the(view: View, execution_id: ExecutionId) -> tuple[Subject, Plan]:
 # Setting ------------------------------------------------------------------------------------------------------------
 
 
-def put(view: View, registry_id: ExecutionId, command: ScheduleSet) -> ScheduleStands:
+def put(
+    view: View, registry_id: ExecutionId, command: ScheduleSet, formerly: Sequence[str] = ()
+) -> ScheduleStands:
     """Create a schedule, or change what it says; it stays paused if it was.
+
+    A new schedule takes over from a published one that has a name of `formerly`.
 
     Refuses: `execution_not_found` while one of its executions has not been created.
     """
@@ -93,7 +97,7 @@ def put(view: View, registry_id: ExecutionId, command: ScheduleSet) -> ScheduleS
     if carrier is None or registry is None:
         raise ExecutionNotFound
     says = ScheduleDefinition(**{name: getattr(command, name) for name in _SAID})
-    plan = plan_of(view, carrier)
+    plan = plan_of(view, carrier) or _take_over(view, registry, carrier, command.name, formerly)
     if plan is None:
         if ordered_names.count(view, registry) >= limits.SCHEDULES_MAX:
             raise ScheduleLimitExceeded(limit=limits.SCHEDULES_MAX)
@@ -116,6 +120,20 @@ def put(view: View, registry_id: ExecutionId, command: ScheduleSet) -> ScheduleS
     carrier.store(INPUT_KEY, msgspec.msgpack.encode(command.input))
     keep(view, carrier, plan)
     return ScheduleStands(status=status, schedule=info(view, carrier, plan))
+
+
+def _take_over(
+    view: View, registry: Subject, carrier: Subject, name: str, formerly: Sequence[str]
+) -> Plan | None:
+    """Move a renamed task's schedule to its new carrier, in one decision: no instant gets two runs, or none."""
+    for former_name in select_published(view, registry.id, formerly)[:1]:
+        former, plan = _the(view, carrier_id(registry.id, former_name))
+        for run in live_runs(view, former, plan):
+            run.relate(schedule=carrier.id)
+        delete(view, registry.id, former_name)
+        ordered_names.add(view, registry, name)
+        return plan
+    return None
 
 
 def _input(view: View, carrier: Subject) -> Payload:

@@ -60,13 +60,17 @@ async def publish(stores: Stores, namespace: Namespace, publisher: str, tasks: I
     A refusal is logged: the worker can work all the same. Raises: `Unavailable`, `ResourceExhausted`.
     """
     named: dict[Kind, TaskSchedule | None] = {}
+    renamed: dict[Kind, Kind] = {}
     for task in tasks:
+        if task.schedule is not None:
+            renamed |= dict.fromkeys(map(Kind, task.formerly), task.defaults.kind)
         named |= dict.fromkeys(map(Kind, task.formerly)) | {task.defaults.kind: task.schedule}
     command = SchedulePublish(
         namespace=namespace,
         publisher=publisher,
         kinds=tuple(named),
         schedules=tuple(each for each in named.values() if each is not None),
+        renamed=renamed,
     )
     try:
         published = await stores.schedule.publish(command)

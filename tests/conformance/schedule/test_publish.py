@@ -6,8 +6,8 @@ import pytest
 
 from flowfabric.contract.errors import InvalidInput
 from flowfabric.contract.ids import Kind
-from flowfabric.contract.schedule import TaskSchedule
-from tests.conformance.schedule.nightly import HOUR_MS, runs, schedule
+from flowfabric.contract.schedule import Overlap, TaskSchedule
+from tests.conformance.schedule.nightly import HOUR_MS, finish, runs, schedule, take
 from tests.conformance.world import World
 
 
@@ -46,6 +46,49 @@ async def test_an_operators_pause_survives(world: World) -> None:
     assert (seen.expression, seen.is_paused, seen.paused_by) == ("30 * * * *", True, "ada")
 
 
+async def rename(world: World, **fields: Overlap) -> None:
+    """Publish the code in which task `a` is called `b`."""
+    renamed = TaskSchedule(kind=Kind("b"), expression="0 * * * *", **fields)
+    for _ in range(2):
+        await world.schedule.publish(
+            publisher="app", kinds=("a", "b"), schedules=(renamed,), renamed={"a": "b"}
+        )
+        assert [each.name for each in (await world.schedule.list()).schedules] == ["b"]
+
+
+async def test_a_pause_survives_a_renaming(world: World) -> None:
+    """The schedule of a renamed task stays paused, and makes up for the pause afterwards."""
+    await world.schedule.publish(publisher="app", kinds=("a",), schedules=(said("a"),))
+    await world.schedule.pause(name="a", actor="ada")
+    await world.advance(HOUR_MS)
+    await rename(world)
+    assert (await world.schedule.describe(name="b")).paused_by == "ada"
+    await world.schedule.resume(name="b")
+    await world.advance(0)
+    assert (await runs(world, "a"), await runs(world, "b")) == ([], ["09:00 waiting"])
+    assert (await take(world)).kind == "b"
+
+
+async def test_a_run_from_before_a_renaming_is_waited_for(world: World) -> None:
+    """The next run does not begin beside it, and begins at its end."""
+    await world.schedule.publish(publisher="app", kinds=("a",), schedules=(said("a"),))
+    await world.advance(HOUR_MS)
+    await rename(world, overlap=Overlap.QUEUE)
+    await world.advance(HOUR_MS)
+    assert await runs(world, "b") == []
+    await finish(world, await take(world))
+    assert (await runs(world, "a"), await runs(world, "b")) == (["09:00 completed"], ["10:00 waiting"])
+
+
+async def test_an_operators_schedule_is_not_renamed(world: World) -> None:
+    """A schedule that only shares the former name stays."""
+    await schedule(world, "a")
+    await world.schedule.publish(
+        publisher="app", kinds=("a", "b"), schedules=(said("b"),), renamed={"a": "b"}
+    )
+    assert [each.name for each in (await world.schedule.list()).schedules] == ["a", "b"]
+
+
 async def test_without_any(world: World) -> None:
     """An app without schedules publishes that, too."""
     nothing = await world.schedule.publish(publisher="app", kinds=("a",))
@@ -58,6 +101,8 @@ async def test_without_any(world: World) -> None:
         {"schedules": (said("z"),)},
         {"schedules": (said("a", expression="never"),)},
         {"kinds": ()},
+        {"renamed": {"z": "a"}},
+        {"schedules": (said("a"),), "renamed": {"a": "a"}},
         {"publisher": ""},
     ],
 )
