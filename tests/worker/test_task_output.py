@@ -8,6 +8,7 @@ import pytest
 
 from flowfabric import App, Context, SyncContext
 from flowfabric.contract.attempt import AttemptReadLog
+from flowfabric.testing import Lab
 from flowfabric.worker import Worker, task_output
 from tests.worker.rig import Rig
 
@@ -72,6 +73,27 @@ def waits_in_thread(ctx: SyncContext) -> None:
         ctx.log.info("next")
         ctx.sleep(name, "200ms")
     ctx.log.info("top")
+
+
+@app.task
+async def rounds(ctx: Context, left: int = 2) -> None:
+    ctx.log.info("round")
+    await ctx.sleep("pause", "1m")
+    if left:
+        await ctx.begin_anew(left=left - 1)
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    return app
+
+
+async def test_each_round_has_its_lines(ff: Lab) -> None:
+    """After `begin_anew` the same line is a new one."""
+    run = await ff.submit(rounds)
+    await run.result()
+    page = await ff.backend.attempt.read_log(AttemptReadLog(execution_id=run.id, attempt_index=0))
+    assert [line.text for line in page.lines] == 3 * ["round"]
 
 
 @pytest.mark.parametrize("task", [waits, waits_in_thread], ids=lambda task: task.name)
