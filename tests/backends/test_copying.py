@@ -17,7 +17,8 @@ from flowfabric.contract.errors import Misuse, Unavailable
 from flowfabric.contract.execution import ExecutionCreated
 from flowfabric.contract.flow_graph import After, FlowMember
 from flowfabric.contract.ids import ExecutionId, Kind
-from flowfabric.contract.policies import KindQuota
+from flowfabric.contract.policies import KindDefaults, KindQuota
+from flowfabric.contract.worker import TaskDescription
 from flowfabric.engine.timers import run_due
 from tests.backends.filling import Filling
 from tests.backends.kept_run import keep_a_run
@@ -65,8 +66,16 @@ async def fill(store: Backend, clock: ManualClock) -> tuple[World, ExecutionId]:
     await world.flow.create(flow_kind="f", members=members)
     await world.quota.create(quota_id="one", max_running=1)
     await world.budget.create(budget_id="tokens", hard={"tokens": 10})
+    limited = policy(quota=KindQuota(max_running=1))
+    await world.worker.register(
+        worker_id="w",
+        worker_instance="w-1",
+        lanes=("narrow",),
+        defaults=(KindDefaults(kind=Kind("n"), policy=limited),),
+        tasks=(TaskDescription(kind=Kind("n"), input_schema='{"properties": {"tenant": {"default": "a"}}}'),),
+    )
     for _ in range(2):
-        await world.execution.create(kind="n", lane="narrow", policy=policy(quota=KindQuota(max_running=1)))
+        await world.execution.create(kind="n", lane="narrow", policy=limited)
     await world.lease.claim(worker_id="w", worker_instance="w-1", lanes=("narrow",), max_tasks=2)
     return world, kept
 

@@ -241,9 +241,7 @@ class Copying:
         for task in {
             (each.definition.namespace, each.definition.kind) for each in there.values()
         } - self._tasks:
-            await _copy_task(
-                self._original.decided.stores["worker"], self._copy.decided.stores["worker"], *task
-            )
+            await _copy_task(self._original.decided.stores["worker"], self._copy.decided, *task)
             self._tasks.add(task)
         copies = dict(zip(there, await asyncio.gather(*map(self._copy.load, there)), strict=True))
         wanted: list[ExecutionId] = []
@@ -412,14 +410,15 @@ async def _copy_lanes(original: Backend, copy: Backend) -> None:
                 await copy.lane.set_state(LaneSetState(lane=lane.lane, state=lane.state))
 
 
-async def _copy_task(original: WorkerStore, copy: WorkerStore, namespace: Namespace, kind: Kind) -> None:
+async def _copy_task(original: WorkerStore, copy: Decider, namespace: Namespace, kind: Kind) -> None:
     """Publish a task's defaults in the copy, so that they apply before a worker has started there."""
     try:
         known = await original.read_task(TaskRead(namespace=namespace, kind=kind))
     except TaskNotFound:
         return
     defaults = KindDefaults(**msgspec.structs.asdict(known))
-    await copy.register(
+    # The wrapper would write the task's limits, and the copy would have work of its own. They come with their book.
+    await copy.unwrapped["worker.register"](
         WorkerRegister(
             worker_id=WorkerId(_COPIER),
             worker_instance=WorkerInstance(_COPIER),
@@ -428,7 +427,9 @@ async def _copy_task(original: WorkerStore, copy: WorkerStore, namespace: Namesp
             defaults=(defaults,),
         )
     )
-    await copy.mark_dead(WorkerMarkDead(worker_instance=WorkerInstance(_COPIER), namespace=namespace))
+    await copy.unwrapped["worker.mark_dead"](
+        WorkerMarkDead(worker_instance=WorkerInstance(_COPIER), namespace=namespace)
+    )
 
 
 def _read_only(loaded: Loaded, _: int) -> Decision[Loaded]:
