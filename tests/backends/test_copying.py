@@ -11,7 +11,7 @@ import pytest
 
 from flowfabric import backends
 from flowfabric.backends.clock import ManualClock
-from flowfabric.backends.copying import RECENT_MS, Copying, copy_store
+from flowfabric.backends.copying import AT_ONCE, RECENT_MS, Copying, copy_store
 from flowfabric.contract.backend import Backend
 from flowfabric.contract.errors import Misuse, Unavailable
 from flowfabric.contract.execution import ExecutionCreated
@@ -157,6 +157,26 @@ async def test_a_copy_is_brought_up_to_date(
     clock.advance(1_000)
     await World(copy, clock).execution.create(kind="new")
     with pytest.raises(Misuse, match="work of its own"):
+        await copy_store(original, copy)
+
+
+async def test_a_run_that_was_removed_meanwhile_does_not_run_again(
+    pair: tuple[Backend, Backend], clock: ManualClock
+) -> None:
+    """It was unfinished at the first copy, among many others. The second copy is refused."""
+    original, copy = pair
+    world = World(original, clock)
+    await world.execution.create(kind="k")
+    clock.advance(1)
+    lease = await world.leased(lane="brief", policy=policy(retention_ms=1))
+    clock.advance(1)
+    for _ in range(AT_ONCE + 1):
+        await world.execution.create(kind="k")
+    await copy_store(original, copy)
+    await world.execution.complete(lease)
+    clock.advance(10)
+    await run_due(original)
+    with pytest.raises(Misuse, match="the original has removed run"):
         await copy_store(original, copy)
 
 

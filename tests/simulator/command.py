@@ -34,6 +34,7 @@ def parse() -> argparse.Namespace:
     add("--hours", type=float, help="go on until so many busy hours are simulated")
     add("--store", choices=["valkey", "postgres"], help="start such a server, and simulate in real time")
     add("--history", type=Path, help="write the history of the last simulation to this file")
+    add("--snapshots", metavar="FOLDER", help="save the store there at several times, as MILLISECONDS.db")
     add(
         "--shrink",
         type=int,
@@ -63,7 +64,7 @@ def main() -> int:
     failures = 0
     with _stores(options.store) as empty_store:
         for name, drawn in _cases(options):
-            case = replace(drawn, planted=options.plant, url=empty_store())
+            case = replace(drawn, planted=options.plant, url=empty_store(), snapshots=options.snapshots)
             report = run(case, options.history)
             busy_s, cpu_s = busy_s + report.busy_s, cpu_s + report.cpu_s
             print(

@@ -10,8 +10,10 @@ import asyncio
 import hashlib
 import logging
 import signal
+import sqlite3
 import time
 import traceback
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -39,7 +41,7 @@ from tests.simulator import (
 from tests.simulator.clients import Clients, try_once
 from tests.simulator.cluster import Cluster
 from tests.simulator.history import History
-from tests.simulator.loop import BusyLoop, Loop, Process, RealTimeLoop, now, pause
+from tests.simulator.loop import EPOCH_S, BusyLoop, Loop, Process, RealTimeLoop, now, pause
 from tests.simulator.outcome import Outcome, list_runs, read_outcome
 from tests.simulator.scenarios import Event
 
@@ -53,6 +55,7 @@ RETENTION_TO_UNDO_MS = 3_600_000
 RETENTION_OVER_S = 4_800
 SWEEPS_AFTER_S = (0, 10, 530, 30, 60)
 """Pauses before sweeps of large values, to meet runs that are partly removed. The first sweep only leaves a token."""
+SNAPSHOTS_AFTER_S = (14, 14, 20)
 CPU_MAX_S = 120
 ANSWERED = ("wait", "inbox", "callback", "budget")
 """The waits that need an answer from outside."""
@@ -66,6 +69,8 @@ class Case(msgspec.Struct, frozen=True, omit_defaults=True):
     planted: str = ""
     url: str | None = None
     """An empty store to use instead of the simulated one."""
+    snapshots: str | None = None
+    """A folder for files of the simulated store."""
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -122,12 +127,14 @@ class Simulation:
         self.cluster = Cluster(case.seed, case.url, namespaces, setup)
         self.clients = Clients(self.cluster)
         self.busy_s, self.runs = 0.0, 0
+        self._snapshots = case.snapshots
 
     async def run(self) -> None:
         cluster = self.cluster
         await cluster.start()
         await self.clients.create_limits()
         await pause(1 - now() % 1)
+        saving = asyncio.create_task(self._save(Path(self._snapshots))) if self._snapshots else None
         watching = asyncio.create_task(lateness.watch_queues(cluster) if not cluster.url else pause(0))
         playing = asyncio.create_task(
             self.clients.play([each for each in self.events if each["act"] != "fault"])
@@ -136,6 +143,8 @@ class Simulation:
         await asyncio.wait_for(playing, 600)
         await self._restore()
         await self._end_runs()
+        if saving is not None:
+            await saving
         if watching.done():
             watching.result()
         watching.cancel()
@@ -146,6 +155,12 @@ class Simulation:
         if not cluster.url and not self.history.violations:
             await self._outlast_retention()
             await store_checks.check_nothing_is_left(cluster.backend, self.history)
+
+    async def _save(self, folder: Path) -> None:
+        for seconds in SNAPSHOTS_AFTER_S:
+            await pause(seconds)
+            with closing(sqlite3.connect(folder / f"{int((EPOCH_S + now()) * 1_000)}.db")) as file:
+                self.cluster.store.connection.backup(file)
 
     async def _restore(self) -> None:
         """Take back all that keeps runs from ending."""

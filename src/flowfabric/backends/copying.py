@@ -181,11 +181,10 @@ class Copying:
 
         Raises: Misuse when the copy has work of its own.
         """
-        newest = (await self._copy.decided.stores["execution"].list(ExecutionList(limit=AT_ONCE))).executions
-        await self._check_fit([each.execution_id for each in newest])
-        async for oldest in self._copy.shelves.runs():
-            await self._check_fit(oldest)
-            break
+        async for page in self._copy.shelves.runs():
+            finished = await self._copy.receiver.stamps(page)
+            await self._check_fit([run for run in page if run[-36:] not in finished])
+        newest = (await self._copy.decided.stores["execution"].list(ExecutionList(limit=1))).executions
         self._recent_from_ms = newest[0].created_at_ms - RECENT_MS if newest else 0
         runs, written = await self._pass()
         changed = written
@@ -196,12 +195,21 @@ class Copying:
         return CopyReport(runs=runs, written=written, changed=changed)
 
     async def _check_fit(self, runs: Sequence[ExecutionId]) -> None:
-        """Refuse a copy if one of these runs is unfinished there and missing in the original."""
-        for run in runs:
-            if await self._original.load(run) is None:
-                found = await self._copy.load(run)
+        """Refuse a copy if one of these runs is unfinished there and missing in the original.
+
+        It may have ended in the original and been removed since the last call. The copy would then run it again.
+        """
+        for some in _some(runs):
+            for run, original in zip(
+                some, await asyncio.gather(*map(self._original.load, some)), strict=True
+            ):
+                found = await self._copy.load(run) if original is None else None
                 if found is not None and not _has_ended(found.record):
-                    raise _in_use(run)
+                    raise Misuse(
+                        f"the store to copy to has work of its own, or the original has removed run {run} since the "
+                        "last copy: it is unfinished there, and only there",
+                        next="name an empty store; with a short `keep`, stop the old store's workers before you copy",
+                    )
 
     async def _pass(self) -> tuple[int, int]:
         """Compare every run, and write those that differ; return how many there are of both."""
@@ -315,7 +323,7 @@ class Copying:
         record, before = original.record, copy.record
         loads = self._original.loads
         await self._finish_streams(run, record)
-        for attempt_id in await self._missing_attempts(run, before, record):
+        for attempt_id in await self._missing_attempts(run, copy, record):
             former = await self._original.load_superseded(run, attempt_id)
             await self._copy.write(run, Decision(superseded=former))
         drop = tuple(key for key in copy.documents if key not in original.documents)
@@ -337,24 +345,15 @@ class Copying:
         await self._copy.write(run, whole)
 
     async def _missing_attempts(
-        self, run: ExecutionId, before: ExecutionRecord, record: ExecutionRecord
+        self, run: ExecutionId, copy: Loaded, record: ExecutionRecord
     ) -> list[AttemptId]:
-        """Name the superseded attempts that the copy lacks."""
-        if record.total_attempt_count < 2:
+        """Name the superseded attempts that the copy may lack. An interrupted call may have written some of them."""
+        start = max(0, copy.record.total_attempt_count - 1) if _is_whole(copy) else 0
+        count = record.total_attempt_count - 1 - start
+        if count <= 0:
             return []
-        found, known = await asyncio.gather(
-            *(
-                side.loads.attempts(run, 0, record.total_attempt_count, None)
-                for side in (self._original, self._copy)
-            )
-        )
-        latest = {each.attempt.attempt_id for each in (before, record) if each.attempt is not None}
-        there = {each.attempt_id for each in known[0]} - latest
-        return [
-            each.attempt_id
-            for each in found[0]
-            if each.attempt_id not in there and each.attempt_index < record.total_attempt_count - 1
-        ]
+        found, _ = await self._original.loads.attempts(run, start, count, None)
+        return [each.attempt_id for each in found]
 
     async def _finish_streams(self, run: ExecutionId, record: ExecutionRecord) -> None:
         for index in range(record.total_attempt_count):
@@ -491,6 +490,6 @@ def _pieces(documents: Mapping[DocumentKey, bytes]) -> Iterator[dict[DocumentKey
 
 def _in_use(run: ExecutionId) -> Misuse:
     return Misuse(
-        f"the store to copy to has work of its own: run {run} is newer there, or only there",
+        f"the store to copy to has work of its own: run {run} is newer there",
         next="name an empty store; what was done in this one would be lost",
     )
