@@ -39,7 +39,7 @@ OF_A_RUN = (
 )
 OF_A_NAMESPACE = ("schedule.list", "flow.list", "execution.count")
 """Not limits: a look at them frees the slots of lost leases, and so changes the copy."""
-LEFT_BEHIND = {"event_id", "oldest_at_ms", "waiting", "problem"}
+LEFT_BEHIND = {"event_id", "next_at_ms", "oldest_at_ms", "waiting", "problem"}
 """Numbers that each store finds in its own way, and fields that depend on workers."""
 
 
@@ -88,11 +88,18 @@ async def test_a_busy_store_is_copied_again_and_again(seed: int, tmp_path: Path)
     ]
     runs: set[str] = set()
     for file in files:
-        clock.set(int(file.stem) + 3_600_000)  # later than any wrong clock of the simulation
         async with AsyncExitStack() as stack:
             stores = [await backends.connect(url, clock=clock) for url in (f"sqlite:///{file}", *urls)]
             for store in stores:
                 stack.push_async_callback(store.close)
+            listed = await World(stores[0], clock).pages("execution.list", "executions")
+            times = [
+                (await stores[0].maintenance.side.load(run.execution_id)).record.last_mutation_at_ms
+                for run in listed
+            ]
+            clock.set(
+                max(int(file.stem), clock.now_ms(), *times)
+            )  # a clock of the simulation may have been ahead
             earlier, runs = (
                 runs,
                 {run async for page in stores[0].maintenance.side.shelves.runs() for run in page},
