@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from flowfabric import App, Context, PermanentError, TaskFailed
+from flowfabric.contract.errors import ExecutionNotTerminal
 from flowfabric.contract.execution import ExecutionReplay
 from flowfabric.contract.flow import FlowListMembers
 from flowfabric.testing import Lab
@@ -66,3 +69,22 @@ async def test_one_member_after_the_other(ff: Lab) -> None:
         await ff.backend.execution.replay(ExecutionReplay(execution_id=member.execution.execution_id))
         await ff.advance(minutes=1)
     assert await run.result() == 2
+
+
+@app.task
+async def books(ctx: Context, number: int) -> None:
+    await ctx.undo("book", asyncio.sleep, 3_600)
+    raise PermanentError("full")
+
+
+async def test_a_result_stays_while_its_user_is_undone(ff: Lab) -> None:
+    """The undoing starts the task once more, with that result as its input."""
+    flow = app.workflow("trip")
+    run = await ff.submit(flow.add(books, flow.add(count, []).result))
+    await ff.advance(minutes=1)
+    members = (await ff.backend.flow.list_members(FlowListMembers(flow_id=run.id))).members
+    rerun = ExecutionReplay(execution_id=members[0].execution.execution_id)
+    with pytest.raises(ExecutionNotTerminal, match="is being undone"):
+        await ff.backend.execution.replay(rerun)
+    await ff.advance(hours=2)
+    assert (await ff.backend.execution.replay(rerun)).replay_count == 1

@@ -11,7 +11,7 @@ from flowfabric.contract.documents import DocumentKind
 from flowfabric.contract.errors import ExecutionNotTerminal
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.relations import pack_uuid
-from flowfabric.rules.due_between import has_started, is_flow
+from flowfabric.rules.due_between import has_started, is_flow, is_undo_due
 from flowfabric.rules.view import Subject, View
 
 DEPENDENTS_AT_ONCE: Final = 24
@@ -51,10 +51,14 @@ def _check(view: View, source: Subject, start: int, stop: int) -> list[Execution
         if is_flow(other):
             if other.is_ended and other.relations.answer is None:
                 showing.append(other.id)
-        elif has_started(other) and not other.is_ended:
+        elif has_started(other) and (not other.is_ended or other.relations.undoing or is_undo_due(other)):
             edges = view.upstreams(other, 0, other.relations.upstreams)
             if any(edge.into and edge.uuid == uuid for edge in edges):
-                raise ExecutionNotTerminal(
-                    f"its result is in the input of {other.id}, which is under way: wait for that run, or cancel it"
+                # The undoing starts the task once more, with its input.
+                why = (
+                    "is being undone: wait for that"
+                    if other.is_ended
+                    else "is under way: wait for that run, or cancel it"
                 )
+                raise ExecutionNotTerminal(f"its result is in the input of {other.id}, which {why}")
     return showing
