@@ -180,6 +180,22 @@ async def test_a_run_that_was_removed_meanwhile_does_not_run_again(
         await copy_store(original, copy)
 
 
+async def test_an_id_that_was_used_again_gets_no_former_input(
+    pair: tuple[Backend, Backend], clock: ManualClock
+) -> None:
+    """Retention has removed its first run from the original, and the copy has that run still."""
+    original, copy = pair
+    world = World(original, clock)
+    lease = await world.leased(lane="brief", policy=policy(retention_ms=1))
+    await world.execution.complete(lease)
+    await copy_store(original, copy)
+    clock.advance(10)
+    await run_due(original)
+    await world.execution.create(kind="other", execution_id=lease.execution_id)
+    with pytest.raises(Misuse, match="used again"):
+        await copy_store(original, copy)
+
+
 async def test_the_last_copy_reads_only_runs_that_may_differ(
     pair: tuple[Backend, Backend], clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

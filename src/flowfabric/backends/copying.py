@@ -274,9 +274,14 @@ class Copying:
         await asyncio.gather(*(self._finish(each, placed.get(run)) for run, each in whole.items()))
 
     async def _differs(self, original: Loaded, copy: Loaded | None) -> bool:
+        run = original.definition.execution_id
+        if copy is not None and copy.definition.created_at_ms != original.definition.created_at_ms:
+            raise Misuse(
+                f"the store to copy to has another run with the id {run}: it was used again since the last copy",
+                next="name an empty store",
+            )
         if copy is None or not _is_whole(copy):
             return True
-        run = original.definition.execution_id
         if _plain(original.record) != _plain(copy.record):
             if copy.record.last_mutation_at_ms > original.record.last_mutation_at_ms:
                 raise _in_use(run)
