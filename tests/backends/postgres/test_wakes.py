@@ -14,6 +14,7 @@ from flowfabric.backends.postgres import wakes
 from flowfabric.backends.postgres.backend import PostgresBackend
 from flowfabric.contract.errors import Unavailable
 from flowfabric.contract.execution import (
+    ExecutionCount,
     ExecutionCreate,
     ExecutionReadInfo,
     ExecutionReadResult,
@@ -302,9 +303,11 @@ async def test_a_look_passes_over_lanes_that_are_stopped(place: str, monkeypatch
     """Work on a paused lane wakes nobody, however often one looks."""
     monkeypatch.setattr(wakes, "POLL_CLAIMS_S", 0.02)
     monkeypatch.setattr(wakes, "LOOK_FOR_WORK_S", 0.0)
-    async with opened(place, 2) as (one, other):
+    async with opened(place) as (one,):
         await create(one)
         await one.lane.set_state(LaneSetState(lane=Lane("default"), state=LaneState.PAUSED))
+    async with opened(place) as (other,):  # only now: a late notification of these would wake the claim
+        assert (await other.execution.count(ExecutionCount())).counts
         task = waiting(other)
         await asleep(other, count=1)
         await asyncio.sleep(0.1)  # sleeps: some looks are made
