@@ -254,6 +254,7 @@ class _Drawer:
                 item |= maybe(0.15, failures=[1, 2], catch=[0, 1])
                 item |= maybe(0.2, retries=[3], backoff=[1, 3], timeout=[None, 2])
                 item |= maybe(0.3 * ("undo" not in item), unique=[1])
+                item |= maybe(0.3 * ("unique" not in item), keyed=[1])
             case "gather" | "first" | "within" | "group" | "series" | "as_completed" | "collect" | "finally":
                 inner = ["step"] * 9 + ["nested", "idle", "stream", "progress", "fail", "delay", "back_off"]
                 inner += ["wait", "call", "sleep", "callback", "spend", "inbox"] * (depth < 2)

@@ -74,6 +74,26 @@ def check_paid_work(outcome: Outcome, history: History) -> None:
             history.violate("a finished step runs again", (was, note), note.run)
 
 
+def check_step_keys(outcome: Outcome, history: History) -> None:
+    """A step keeps its key until it is rerun. It has a new one once it is undone, and shares it with no other."""
+    cancelled = {run.info.tags.get(UNDOES_TAG) for run in outcome.runs.values() if run.state == "cancelled"}
+    of_key: dict[str, Any] = {}
+    of_step: dict[tuple[str, str, int], Any] = {}
+    for note in history.notes["keyed"]:
+        first, step = of_key.setdefault(note.key, note), (note.run, note.name, note.life)
+        if (first.run, first.name, first.life) != step:
+            history.violate("two steps share a key", (first, note), note.run)
+        if not outcome.knows_its_steps(note.run):
+            continue
+        was = of_step.setdefault(step, note)
+        if was.key != note.key and not outcome.was_rerun(note.run):
+            history.violate("the key of a step changes", (was, note), note.run)
+        leased_at = outcome.leased_at[note.run].get(note.epoch, 0)
+        undone = (each for each in history.notes["undone"] if (each.run, each.name) == step[:2])
+        if note.run not in cancelled and any(first.t < each.t < leased_at for each in undone):
+            history.violate("an undone step keeps its key", (first, note), note.run)
+
+
 def check_once(outcome: Outcome, history: History) -> None:
     """A call has one child. Where nothing has failed, nothing is undone twice."""
     children = defaultdict(set)

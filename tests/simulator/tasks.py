@@ -99,6 +99,8 @@ async def effect(run: str, item: Item, epoch: int, names: list[str]) -> str:
     history, name = History.current, item["name"]
     number = history.count(run, name)
     history.note("begin", run, name=name, epoch=epoch, names=names)
+    if "key" in item:
+        history.note("keyed", run, name=name, epoch=epoch, key=item["key"], life=item["life"])
     await pause(item["seconds"])
     if number <= item.get("failures", 0):
         raise ConnectionError("no answer")
@@ -177,6 +179,9 @@ class Interpreter:
 
     async def do_step(self, item: Item) -> Any:
         ctx, name = self.ctx, item["name"]
+        if "keyed" in item:
+            own, former = (name, ()) if self.version == 1 else (f"{name}-renamed", name)
+            item = item | {"key": await _result(ctx.step_key(own, formerly=former)), "life": self.life}
         if item.get("undo") == "before":
             await self._promise_undo(item)
         is_blocking = self.is_plain or item.get("blocking")

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 
 import pytest
 
-from flowfabric import App, Client, Context
+from flowfabric import App, Client, Context, StepFailed
 from flowfabric.contract.execution import ExecutionSnapshot
 from flowfabric.contract.states import PublicState
+from flowfabric.contract.step import StepList
 from flowfabric.worker import Worker, kept_undos
 from flowfabric.worker.undo import Undos
 from tests.worker.rig import Rig
@@ -125,3 +128,22 @@ async def test_what_takes_too_much_room(rig: Rig, monkeypatch: pytest.MonkeyPatc
     assert happened == []
     assert undoer.failure is not None
     assert "there may be more" in undoer.failure.message and "flight: the task" in undoer.failure.message
+
+
+@pytest.mark.parametrize("is_step_first", [False, True])
+async def test_it_is_stored_after_the_failure_that_led_to_it(rig: Rig, is_step_first: bool) -> None:
+    """Else a crash in between leaves a registration that no later start of the task comes to."""
+    racing = App("racing")
+
+    @racing.task
+    async def go_on(ctx: Context) -> None:
+        with suppress(StepFailed):
+            await ctx.step("fails", int, "no number")
+        branches = [ctx.undo("pay", lambda: None), ctx.step("beside", int)]
+        await asyncio.gather(*(reversed(branches) if is_step_first else branches))
+
+    async with Worker(rig.stores, racing):
+        run = await rig.submit(go_on)
+        await rig.result(run)
+    journal = await rig.stores.step.list(StepList(execution_id=run))
+    assert journal.steps[0].name == "fails"

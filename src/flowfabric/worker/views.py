@@ -88,7 +88,7 @@ class View:
 
     @property
     def idempotency_key(self) -> str:
-        """A key that stays the same over all attempts: the run's own, else its id."""
+        """A key that stays the same over all attempts and reruns: the run's own, else its id. See also `step_key`."""
         return self._run.lease.idempotency_key or self._run.lease.execution_id
 
     @property

@@ -27,6 +27,8 @@ class _UnsavedFailure(msgspec.Struct, eq=False):
     error: BaseException
     name: str
     describe: Callable[[], StepDone]
+    needs_turn: bool
+    """False if nothing else ran: it is then stored before all that follows, also before entries that are no events."""
 
 
 class _OpenFailure(msgspec.Struct, frozen=True):
@@ -97,9 +99,11 @@ class Failures:
             return False
         return task is self._run.own_task or (task is not self._going_on and is_retrieved(failed))
 
-    def keep_later(self, error: BaseException, name: str, describe: Callable[[], StepDone]) -> None:
+    def keep_later(
+        self, error: BaseException, name: str, describe: Callable[[], StepDone], *, needs_turn: bool = True
+    ) -> None:
         """Store a failure or a cancel if the handler goes on."""
-        self._unsaved.append(_UnsavedFailure(error, name, describe))
+        self._unsaved.append(_UnsavedFailure(error, name, describe, needs_turn))
 
     async def keep(self) -> None:
         """Store the failures, cancels and expired timers that the handler has survived."""
@@ -118,7 +122,7 @@ class Failures:
             if each.name not in kept.steps:
                 if is_given_up(each.name):  # it is forgotten with its timer
                     self._sequencer.open_entries.append(each.name)
-                self._saving = self._sequencer.store(each.describe(), is_event=is_event)
+                self._saving = self._sequencer.store(each.describe(), is_event=is_event and each.needs_turn)
                 self._saving.add_done_callback(drop_error)
 
     async def forget(self, error: BaseException) -> None:
