@@ -306,7 +306,8 @@ class Sequencer:
     @property
     def is_ending(self) -> bool:
         """Whether the worker stops the handler's tasks, rather than the handler itself."""
-        return self._is_closed or self._run.why_cancelled is not None or self._run.pause is not None
+        run = self._run
+        return self._is_closed or run.ended or run.why_cancelled is not None or run.pause is not None
 
     def close(self) -> None:
         """Replay nothing more: the handler has ended. Steps that still run are stored, and timers just fire."""
