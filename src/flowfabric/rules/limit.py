@@ -331,6 +331,15 @@ def passing(
     return None
 
 
+def overdrawn(limit: Limit, standing: Standing, usage: Mapping[str, int]) -> Held | None:
+    """Return the hard limit that is passed in a dimension of a usage that counts already."""
+    for dimension, amount in of_budget(limit, usage).items():
+        taken = standing.used.get(dimension, 0) + standing.reserved.get(dimension, 0)
+        if taken > limit.hard.get(dimension, taken):
+            return _over(limit, standing, dimension, amount)
+    return None
+
+
 def passed_softly(limit: Limit, before: Standing, after: Standing) -> tuple[str, ...]:
     """Name the dimensions whose soft limit was passed in between."""
     return tuple(

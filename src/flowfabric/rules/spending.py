@@ -30,8 +30,12 @@ def breach(book: Book, key: str, limit: Limit, held: Held) -> HardBreach:
             last_breach_dimension=held.dimension,
         ),
     )
+    return _as_breach(held)
+
+
+def _as_breach(held: Held) -> HardBreach:
     return HardBreach(
-        budget_id=limit.name,
+        budget_id=held.name,
         dimension=held.dimension,
         used=held.used,
         reserved=held.reserved,
@@ -54,7 +58,14 @@ def spend(book: Book, command: BudgetSpend) -> UsageApplied | HardBreach:
     if holder is None:
         return UsageApplied()
     if command.report_id and command.report_id in holder.reported:
-        return UsageApplied(repeated=True)
+        # The first answer may be lost, and with it the order to stop.
+        found = (
+            rules.overdrawn(limit, book.standing(key), command.usage)
+            for key, _, limit in _budgets(book, holder)
+        )
+        return UsageApplied(
+            repeated=True, over=next((_as_breach(each) for each in found if each is not None), None)
+        )
     shares = dict(holder.shares)
     changes: list[tuple[str, Any]] = []
     passed: list[str] = []

@@ -85,6 +85,21 @@ async def test_the_same_report_again(world: World) -> None:
     assert (await world.budget.describe(budget_id="b")).used == {"tokens": 7}
 
 
+async def test_a_repeated_report_names_the_passed_limit(world: World) -> None:
+    """Its first answer may be lost, and the task has to stop all the same."""
+    await world.budget.create(budget_id="b", hard={"tokens": 10, "calls": 5})
+    lease = await world.leased(policy=spending(4))
+    for name, usage, is_over in (
+        ("a", {"tokens": 10}, False),
+        ("b", {"tokens": 1}, True),
+        ("c", {"calls": 1}, False),
+    ):
+        for _ in range(2):
+            over = (await world.budget.spend(lease, usage=usage, report_id=name)).over
+            assert (over and (over.budget_id, over.dimension)) == (("b", "tokens") if is_over else None)
+    assert (await world.budget.describe(budget_id="b")).breach_count == 1
+
+
 async def test_only_under_a_live_lease(world: World) -> None:
     """Who has lost the lease reports nothing; who spends from no budget may report anything."""
     await world.budget.create(budget_id="b", hard={"tokens": 1})
