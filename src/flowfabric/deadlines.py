@@ -46,6 +46,12 @@ def drop_error(work: asyncio.Future[Any]) -> None:
         work.exception()
 
 
+def is_cancelling() -> bool:
+    """Say whether the current task was cancelled itself, and not only something that it awaited."""
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0
+
+
 def take_cancellation() -> None:
     """Withdraw the current task's cancel requests, after it has caught the `CancelledError` and goes on.
 

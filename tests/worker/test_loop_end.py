@@ -14,9 +14,13 @@ import pytest
 
 from flowfabric import App, Client, Context
 from flowfabric.backends import connect
+from flowfabric.contract.ids import PartitionCounts
+from flowfabric.contract.lease import LeaseClaim
 from flowfabric.contract.step import StepList
 from flowfabric.virtual_time import VirtualLoop
 from flowfabric.worker import Worker
+from tests.postgres import session as postgres
+from tests.valkey import session as valkey
 
 STRIDE = int(os.environ.get("FLOWFABRIC_LOOP_END_STRIDE", "11"))
 app = App("ending")
@@ -26,7 +30,7 @@ async def work(seconds: float) -> None:
     await asyncio.sleep(seconds)  # sleeps: by virtual time
 
 
-@app.task
+@app.task(max_concurrency=1)
 async def leaves_branches(ctx: Context) -> None:
     """Its second start returns while two branches wait for their stored results."""
     steps = [asyncio.create_task(ctx.step(f"step {each}", work, each / 100)) for each in range(3)]
@@ -84,3 +88,24 @@ def test_the_run_is_left_to_another_worker(task) -> None:
         with closing(VirtualLoop(lambda _: None)) as loop:
             if loop.run_until_complete(cancel_all_after(rounds, task)):
                 break
+
+
+@pytest.mark.parametrize("store", ["valkey", "postgres"])
+def test_a_claim_ends_with_its_helpers(store: str) -> None:
+    """It must not take its own cancel for theirs, and report a closed store: a worker would claim again."""
+    url = (valkey.empty_node() if store == "valkey" else postgres.empty_node(PartitionCounts())).url
+
+    async def claim_and_cancel() -> bool:
+        backend = await connect(url)
+        await Client(backend).submit(leaves_branches)
+        command = LeaseClaim(worker_id="w", worker_instance="w.1", lanes=("default",), wait_ms=1_000)
+        claim = asyncio.ensure_future(backend.lease.claim(command))
+        while not claim.done() and "shield" not in repr(claim):  # until it waits for a helper
+            await asyncio.sleep(0)
+        for each in sorted(asyncio.all_tasks() - {asyncio.current_task()}, key=lambda each: each is claim):
+            each.cancel()
+        await asyncio.wait((claim,))
+        await backend.close()
+        return claim.cancelled()
+
+    assert asyncio.run(claim_and_cancel())

@@ -16,6 +16,7 @@ from flowfabric.backends.wakeups import ClaimWaiter, Topic, Wakeups
 from flowfabric.contract.errors import FlowFabricError, OutcomeUnknown, Unavailable
 from flowfabric.contract.ids import ClaimId
 from flowfabric.contract.lease import Lease, LeaseClaim, LeaseRelease, LeasesClaimed
+from flowfabric.deadlines import is_cancelling
 
 HAND_BACK_WITHIN_S: Final = 1.0
 """How long closing waits for leases to be handed back whose callers are gone."""
@@ -176,6 +177,8 @@ class Claiming:
         try:
             leases = await asyncio.shield(task)
         except asyncio.CancelledError:
+            if task.cancelled() and is_cancelling():
+                raise
             if task.cancelled():
                 raise OutcomeUnknown(f"{self._closed}; the call may have been sent") from None
             self._hand_back_later(command, task, used)

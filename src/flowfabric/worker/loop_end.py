@@ -11,7 +11,7 @@ from typing import Any, Final
 
 
 class LoopEnd(asyncio.Future[None]):
-    """Calls a function when all tasks are cancelled, before any of them runs again. A result ends the watch."""
+    """Calls a function when all tasks are cancelled, before any of them runs again."""
 
     def __init__(self, on_end: Callable[[], None]) -> None:
         super().__init__()
@@ -20,6 +20,11 @@ class LoopEnd(asyncio.Future[None]):
 
     async def _watch(self) -> None:
         await self
+
+    def close(self) -> None:
+        """End the watch."""
+        if not self.done():
+            self.set_result(None)
 
     def cancel(self, msg: Any = None) -> bool:
         """Take the cancel of the watching task, which passes it on at once."""

@@ -246,7 +246,8 @@ class Listener:
         self._probed.clear()
         self._probe = f"p {secrets.token_hex(8)}"
         channel = await line.connection.fetchval(self._sql["channel"], timeout=ANSWER_TIMEOUT_S)
-        await asyncio.wait_for(line.connection.add_listener(channel, self._on_notification), ANSWER_TIMEOUT_S)
+        async with within(ANSWER_TIMEOUT_S):  # `wait_for` may swallow a cancel
+            await line.connection.add_listener(channel, self._on_notification)
         await self._store.calls.rows(self._sql["tell"], self._probe)
         try:
             async with within(PROBE_TIMEOUT_S):

@@ -26,6 +26,7 @@ from flowfabric.backends.valkey.keys import Partition
 from flowfabric.backends.valkey.store import Store
 from flowfabric.backends.wakeups import Topic, deliver
 from flowfabric.contract.errors import Misuse, Unavailable
+from flowfabric.deadlines import is_cancelling
 
 GIVE_BACK_AFTER_S: Final = 0.001
 """How long a hint that is done with waits for the next call that can carry it back."""
@@ -211,7 +212,7 @@ class Hints:
         try:
             await asyncio.shield(offering)
         except asyncio.CancelledError:
-            if not offering.cancelled():
+            if is_cancelling() or not offering.cancelled():
                 raise
             # The store is being closed and took too long to hear of it: the watch will find it.
 
