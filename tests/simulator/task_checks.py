@@ -74,6 +74,14 @@ def check_paid_work(outcome: Outcome, history: History) -> None:
             history.violate("a finished step runs again", (was, note), note.run)
 
 
+def check_starts_end(outcome: Outcome, history: History) -> None:
+    """No task function hangs in a live process."""
+    ended = {(note.run, note.start) for note in history.notes["end"]}
+    for note in history.notes["start"]:
+        if (note.run, note.start) not in ended and not note.by.is_dead:
+            history.violate("a task function never ends", note, note.run)
+
+
 def check_step_keys(outcome: Outcome, history: History) -> None:
     """A step keeps its key until it is rerun. It has a new one once it is undone, and shares it with no other."""
     cancelled = {run.info.tags.get(UNDOES_TAG) for run in outcome.runs.values() if run.state == "cancelled"}

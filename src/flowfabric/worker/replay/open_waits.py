@@ -119,6 +119,8 @@ class OpenWaits:
             await self._steps.failures.keep()
         for _ in range(TURNS_BEFORE_WAITING):
             await asyncio.sleep(0)
+            if self._run.ended:  # as by a timeout: a plain function would wait here for ever
+                self.close()
             if self._steps.running or self._run.ended:
                 self._considering = None
                 return
