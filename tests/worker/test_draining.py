@@ -264,3 +264,39 @@ async def test_cancelling_run_drains_too(backend: Backend, rig: Rig) -> None:
     with pytest.raises(asyncio.CancelledError):
         await running
     assert isinstance(await rig.result(execution_id), ResultCompleted)
+
+
+@app.task
+async def leaves_a_branch(ctx: Context) -> str:
+    async def report() -> str:
+        started.append(ctx.attempt)
+        await gate[0].wait()
+        await ctx.progress(50)
+        return "reported"
+
+    branch = asyncio.create_task(ctx.step("report", report), name="branch")
+    await asyncio.wait((branch,))
+    return branch.result()
+
+
+async def test_a_step_does_not_fail_of_the_drain(
+    backend: Backend, rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`asyncio.wait` leaves it running. Its context is closed then, while the lease still lets it store a failure."""
+    release = backend.lease.release
+
+    async def release_late(command):
+        (branch,) = (each for each in asyncio.all_tasks() if each.get_name() == "branch")
+        gate[0].set()
+        await asyncio.gather(branch, return_exceptions=True)
+        return await release(command)
+
+    worker = Worker(backend, app)
+    await worker.start()
+    run = await rig.submit(leaves_a_branch)
+    await until(lambda: started == [0])
+    with monkeypatch.context() as patch:
+        patch.setattr(backend.lease, "release", release_late)
+        await worker.stop(drain_timeout=0)
+    async with Worker(backend, app):
+        assert isinstance(await rig.result(run), ResultCompleted)
