@@ -80,6 +80,17 @@ async def freeze_worker(cluster: Cluster, chance: random.Random, seconds: float)
         await _freeze(machine, chance, seconds)
 
 
+async def busy_worker(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    """It counts as many short freezes."""
+    with _any_worker(cluster, chance, "freeze_server") as machine, History.current.during("freeze_worker"):
+        await _set_for(seconds, machine, round_s=chance.choice([0.002, 0.01, 0.05]))
+
+
+async def busy_server(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    with History.current.during("freeze_server"):
+        await _set_for(seconds, _any(chance, cluster.servers), round_s=chance.choice([0.002, 0.01, 0.05]))
+
+
 async def cut_worker(cluster: Cluster, chance: random.Random, seconds: float) -> None:
     machine = _any(chance, cluster.workers)
     cluster.network.cut[machine] = chance.choice(["refused", "silent"])
@@ -174,8 +185,17 @@ async def failover(cluster: Cluster, chance: random.Random, seconds: float) -> N
 Cause = Callable[[Cluster, random.Random, float], Awaitable[None]]
 
 ON_ANY_STORE: tuple[Cause, ...] = (
-    *(kill_worker, kill_children, stop_worker, freeze_worker, cut_worker, deploy, canary),
-    *(kill_server, freeze_server, lossy_network, slow_network, wrong_worker_clock, new_key, payloads_away),
+    *(kill_worker, kill_children, stop_worker, freeze_worker, busy_worker, cut_worker, deploy, canary),
+    *(
+        kill_server,
+        freeze_server,
+        busy_server,
+        lossy_network,
+        slow_network,
+        wrong_worker_clock,
+        new_key,
+        payloads_away,
+    ),
 )
 ON_SIMULATED_STORE: tuple[Cause, ...] = (
     *(wrong_server_clock, clock_jump, slow_store, store_away),

@@ -47,8 +47,11 @@ class Process:
         self.died_at: float | None = None
         self.skew_s = 0.0
         """The error of its wall clock."""
+        self.round_s = 0.0
+        """How long a round of its event loop takes. Timers and answers then fall between the rounds of one piece of work."""
         self.on_death: list[Callable[[], object]] = []
         self._held: list[Handle] = []
+        self._next_round: list[Handle] = []
         self._countdown = 0
         self._strike: Callable[[], object] | None = None
 
@@ -77,6 +80,17 @@ class Process:
             for callback in self.on_death:
                 Loop.current.call_soon(callback, context=contextvars.Context())
 
+    def put_off(self, handle: Handle) -> None:
+        """Keep a callback for the next round."""
+        if not self._next_round:
+            Loop.current.after(self.round_s, self._begin_round, context=contextvars.Context())
+        handle.was_put_off = True
+        self._next_round.append(handle)
+
+    def _begin_round(self) -> None:
+        Loop.current._ready.extendleft(reversed(self._next_round))
+        self._next_round.clear()
+
     def freeze(self) -> None:
         self.is_running = False
 
@@ -90,10 +104,11 @@ class Process:
 class Handle:
     """A callback. asyncio's own handles take a fifth of a simulation's time."""
 
-    __slots__ = ("_when", "args", "callback", "context")
+    __slots__ = ("_when", "args", "callback", "context", "was_put_off")
 
     def __init__(self, callback: Any, args: Any, context: Any, when: float = 0.0) -> None:
         self.callback, self.args, self._when = callback, args, when
+        self.was_put_off = False
         self.context = contextvars.copy_context() if context is None else context
 
     def cancel(self) -> None:
@@ -247,6 +262,9 @@ class Loop(VirtualLoop):
                 continue
             process = handle.context.get(PROCESS)
             if process is not None:
+                if (process.round_s or process._next_round) and not handle.was_put_off:
+                    process.put_off(handle)
+                    continue
                 if process._strike is not None and process.is_running:
                     process._countdown -= 1
                     if process._countdown < 0:

@@ -17,10 +17,12 @@ from flowfabric.worker.step_records import name_inside
 from tests.simulator.clients import BY_OPERATOR
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS
+from tests.simulator.loop import now
 from tests.simulator.outcome import NEVER, Outcome
 from tests.simulator.tasks import RENAMED
 
 QUESTION = ": new or renamed"
+STEP_MAX_S = 10
 HARMLESS_FAULTS = ("lost_wakeups", "wrong_worker_clock", "new_key")
 UNPINNING_FAULTS = (
     *("freeze_worker", "cut_worker", "kill_server", "freeze_server", "failover", "unknown_commits"),
@@ -75,10 +77,18 @@ def check_paid_work(outcome: Outcome, history: History) -> None:
 
 
 def check_starts_end(outcome: Outcome, history: History) -> None:
-    """No task function hangs in a live process."""
+    """No task function hangs in a live process. A plain one may outlast its run by a step."""
+    seen_at = {
+        note.run: note.t
+        for note in sorted((*history.notes["got"], *history.notes["begin"]), key=lambda note: note.t)
+    }
     ended = {(note.run, note.start) for note in history.notes["end"]}
     for note in history.notes["start"]:
-        if (note.run, note.start) not in ended and not note.by.is_dead:
+        if (
+            (note.run, note.start) not in ended
+            and not note.by.is_dead
+            and max(note.t, seen_at.get(note.run, 0)) < now() - STEP_MAX_S
+        ):
             history.violate("a task function never ends", note, note.run)
 
 
