@@ -97,15 +97,14 @@ async def test_a_busy_store_is_copied_again_and_again(seed: int, tmp_path: Path)
                 (await stores[0].maintenance.side.load(run.execution_id)).record.last_mutation_at_ms
                 for run in listed
             ]
-            clock.set(
-                max(int(file.stem), clock.now_ms(), *times)
-            )  # a clock of the simulation may have been ahead
+            # A clock of the simulation may have been ahead.
+            clock.set(max(int(file.stem), clock.now_ms(), *times))
             earlier, runs = (
                 runs,
                 {run async for page in stores[0].maintenance.side.shelves.runs() for run in page},
             )
-            if earlier - runs:  # retention or a failover has removed runs, and the copy has them still
-                return
+            if earlier - runs:
+                pytest.skip("retention or a failover has removed runs, and the copy has them still")
             expected, findings = (
                 await everything(stores[0], clock),
                 (await stores[0].maintenance.fsck()).findings,

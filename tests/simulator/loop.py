@@ -48,7 +48,7 @@ class Process:
         self.skew_s = 0.0
         """The error of its wall clock."""
         self.round_s = 0.0
-        """How long a round of its event loop takes. Timers and answers then fall between the rounds of one piece of work."""
+        """How long a round of its event loop takes. Timers and answers then come in the middle of some work."""
         self.on_death: list[Callable[[], object]] = []
         self._held: list[Handle] = []
         self._next_round: list[Handle] = []

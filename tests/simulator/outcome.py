@@ -64,9 +64,9 @@ class Outcome:
         self._failover_at = max(
             (each.ended for each in history.faults if each.name == "failover"), default=-1.0
         )
-        self._restarted = {
-            each.execution_id for each in history.requested("execution.replay", "step.restart")
-        }
+        self._restarted = {each.execution_id for each in history.requested("execution.replay")}
+        self._repeating = {note.run for note in history.notes["repeats"]}
+        """Runs that have begun anew with the same names."""
         self._any_restarted = any(
             each.action == "replay" for each in history.requested("execution.change_many")
         )
@@ -99,7 +99,9 @@ class Outcome:
 
     def is_one_story(self, run: str) -> bool:
         """Whether all starts of a run have to agree."""
-        return not (run in self._restarted or self.was_rerun(run)) and self.knows_its_steps(run)
+        return not (
+            run in self._restarted or run in self._repeating or self.was_rerun(run)
+        ) and self.knows_its_steps(run)
 
     def knows_its_steps(self, run: str) -> bool:
         """Whether no failover has lost steps of a run, and it has not met old code, which lacks their new names."""

@@ -51,9 +51,8 @@ def check_logs(outcome: Outcome, history: History) -> None:
         if note.is_in_step or note.name not in logged[note.run, note.attempt]:  # a step may be tried again
             logged[note.run, note.attempt].append(note.name)
     pauses = (*history.requested("execution.delay"), *history.requested("execution.wait_children"))
-    delayed = {
-        command.execution_id for command in pauses
-    }  # neither is stored, so the next start is no replay
+    # Neither is stored, so the next start is no replay.
+    delayed = {command.execution_id for command in pauses}
     for run_id, run in outcome.runs.items():
         last = run.attempts[-1].attempt_index if run.attempts else 0
         is_plain = history.counts[run_id, "note returns"] and run_id not in delayed

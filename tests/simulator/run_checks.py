@@ -70,13 +70,22 @@ def check_steps(outcome: Outcome, history: History) -> None:
         if name in ("execution.complete", "step.restart") or getattr(command, "from_step", None):
             begun_again.setdefault(command.execution_id, at)
     undone = {(note.run, note.name) for note in history.notes["undoing"]}
-    stored_at: dict[tuple[str, str], float] = {}
+    anew_at = {
+        command.execution_id: at for at, name, command in reversed(history.requests) if name == "step.restart"
+    }
+
+    def step_at(run: str, name: str, at: float) -> tuple[str, str, bool]:
+        return run, name, at > anew_at.get(run, NEVER)
+
+    stored_at: dict[tuple[str, str, bool], float] = {}
     for call in history.called("step.store"):
         for step in call.command.steps if call.is_ok else ():
             if step.outcome == "done":
-                stored_at.setdefault((call.command.execution_id, step.name), call.ended)
+                stored_at.setdefault(step_at(call.command.execution_id, step.name, call.began), call.ended)
     for note in history.notes["begin"]:
-        is_stored = any(stored_at.get((note.run, name), note.t) < note.t for name in note.names)
+        is_stored = any(
+            stored_at.get(step_at(note.run, name, note.t), note.t) < note.t for name in note.names
+        )
         if is_stored and outcome.epoch_at(note.run, note.t) <= note.epoch:
             may_repeat = (note.run, note.name) in undone or begun_again.get(note.run, note.t) < note.t
             if outcome.is_one_story(note.run) or (outcome.knows_its_steps(note.run) and not may_repeat):
@@ -124,13 +133,14 @@ def check_rerun_members(outcome: Outcome, history: History) -> None:
 def check_step_counts(outcome: Outcome, history: History) -> None:
     """A worker sends the number of steps only with new names. Valkey and Postgres rely on that."""
     stored: dict[tuple[str, str], Any] = {}
+    anew = {each.execution_id for each in history.requested("step.restart")}
     for call in history.called("step.store"):
         command, run = call.command, call.command.execution_id
         for name in command.forget:
             stored.pop((run, name), None)
         for step in command.steps if call.is_ok else ():
             is_again = stored.setdefault((run, step.name), command) != command
-            if is_again and command.after is not None and outcome.is_one_story(run):
+            if is_again and command.after is not None and run not in anew and outcome.is_one_story(run):
                 history.violate("a stored name is sent as a new one", command, run)
 
 

@@ -248,6 +248,8 @@ class _Drawer:
         chance, maybe = self.chance, self.maybe
         item: Item = {"do": do, "name": f"{do}{place}"}
         match do:
+            case "anew":
+                item |= maybe(0.5, repeats=[1])
             case "step":
                 item |= maybe(1, seconds=[0, 0, 0, 1, 1, 2, 3, 5]) | maybe(0.1, blocking=[1])
                 item |= maybe(0.4, undo=["before", "after"], local=[0, 1])

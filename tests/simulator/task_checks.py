@@ -76,6 +76,24 @@ def check_paid_work(outcome: Outcome, history: History) -> None:
             history.violate("a finished step runs again", (was, note), note.run)
 
 
+def check_lives(outcome: Outcome, history: History) -> None:
+    """A run that has begun anew does its steps again, and keeps their results as before."""
+    values: dict[tuple[str, str], dict[int, Any]] = defaultdict(dict)
+    repeating = {note.run for note in history.notes["repeats"]}
+    for note in history.notes["got"]:
+        is_kept = re.fullmatch(r"step[^.]*", note.name) and "#" in str(note.value)
+        if (
+            note.run in repeating
+            and is_kept
+            and outcome.knows_its_steps(note.run)
+            and not outcome.was_rerun(note.run)
+        ):
+            by_life = values[note.run, note.name]
+            was = by_life.setdefault(note.life, note.value)
+            if was != note.value or by_life.get(1 - note.life) == note.value:
+                history.violate("a step of another life counts", (by_life, note), note.run)
+
+
 def check_starts_end(outcome: Outcome, history: History) -> None:
     """No task function hangs in a live process. A plain one may outlast its run by a step."""
     seen_at = {
@@ -154,12 +172,12 @@ def check_cleanups(outcome: Outcome, history: History) -> None:
 
 def check_timeouts(outcome: Outcome, history: History) -> None:
     """A wait does not time out early, nor if its answer was acknowledged in time."""
-    began: dict[tuple[str, str], Any] = {}
+    began: dict[tuple[str, str, int], Any] = {}
     for note in history.notes["waits"]:
-        began.setdefault((note.run, note.name), note)
+        began.setdefault((note.run, note.name, note.life), note)
     resumed = {command.execution_id for command in history.requested("suspension.resume")}
     for note in history.notes["got"] if outcome.is_clock_steady else ():
-        wait = began.get((note.run, note.name))
+        wait = began.get((note.run, note.name, note.life))
         values = note.value if isinstance(note.value, list) else [note.value]
         if wait is None or "late" not in values or note.run in resumed or not outcome.is_one_story(note.run):
             continue
@@ -178,6 +196,13 @@ def check_timeouts(outcome: Outcome, history: History) -> None:
             for each in history.notes["signalled"]
             if (each.run, each.name) == (note.run, note.name) and each.key == each.value and each.t < ends_at
         ]
+        if note.life:  # the former life has taken some
+            former = [
+                each.value
+                for each in history.notes["got"]
+                if (each.run, each.name, each.life) == (note.run, note.name, 0)
+            ]
+            answers = [each for each in answers if not any(each.value in taken for taken in former)]
         if note.t < ends_at:
             history.violate("a wait times out early", (wait, note), note.run)
         elif len(answers) > values.index("late"):

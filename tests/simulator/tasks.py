@@ -128,6 +128,7 @@ class Interpreter:
     def __init__(self, ctx: Any, version: int, tenant: str, life: int) -> None:
         self.ctx, self.version, self.tenant, self.life = ctx, version, tenant, life
         self.is_plain = isinstance(ctx, SyncContext)
+        self.plan: list[Item] = []
         self.rest: list[Item] = []
         self.about = {
             "start": History.current.count(ctx.execution_id, "start"),
@@ -145,6 +146,7 @@ class Interpreter:
 
     async def run(self, plan: list[Item]) -> list[Any]:
         self.note("start", is_past=self.ctx._run.is_past)
+        self.plan = plan
         try:
             values = []
             for index, item in enumerate(plan):
@@ -512,4 +514,7 @@ class Interpreter:
 
     async def do_anew(self, item: Item) -> None:
         if self.life == 0:
-            await _result(self.ctx.begin_anew(plan=self.rest, tenant=self.tenant, life=1))
+            if "repeats" in item:
+                self.note("repeats")
+            plan = self.plan if "repeats" in item else self.rest
+            await _result(self.ctx.begin_anew(plan=plan, tenant=self.tenant, life=1))

@@ -100,7 +100,7 @@ def test_a_claim_ends_with_its_helpers(store: str) -> None:
         await Client(backend).submit(leaves_branches)
         command = LeaseClaim(worker_id="w", worker_instance="w.1", lanes=("default",), wait_ms=1_000)
         claim = asyncio.ensure_future(backend.lease.claim(command))
-        while not claim.done() and "shield" not in repr(claim):  # until it waits for a helper
+        while not claim.done() and "shield" not in repr(claim):  # noqa: ASYNC110 -- until it awaits a helper
             await asyncio.sleep(0)
         for each in sorted(asyncio.all_tasks() - {asyncio.current_task()}, key=lambda each: each is claim):
             each.cancel()
