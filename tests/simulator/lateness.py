@@ -107,4 +107,5 @@ async def _is_free(backend: Any, run: str) -> bool:
         found = await backend.execution.describe(ExecutionDescribe(execution_id=run))
     except Refused:
         return False
-    return found.waiting is None or found.waiting.reason == "workers_busy"
+    is_held = found.waiting is not None and found.waiting.reason != "workers_busy"
+    return found.public_state is PublicState.WAITING and not is_held
