@@ -132,12 +132,17 @@ def play_apart(saved: Any, task: Any) -> Any:
     """Play a run's history in a loop of its own, and keep the task's notes out of the simulation's."""
     history, loop, thread = History.current, asyncio._get_running_loop(), Thread.current()
     History().counts = history.counts.copy()
+    task_here = asyncio.current_task() if loop is not None else None
+    if task_here is not None:  # since Python 3.14 a thread has one current task for all loops
+        asyncio._leave_task(loop, task_here)
     asyncio._set_running_loop(None)
     Thread.local.thread = None
     try:
         return contextvars.Context().run(play, saved, task)
     finally:
         asyncio._set_running_loop(loop)
+        if task_here is not None:
+            asyncio._enter_task(loop, task_here)
         History.current, Thread.local.thread = history, thread
 
 

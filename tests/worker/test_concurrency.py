@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from flowfabric.backends.composed.limits import implied
 from flowfabric.contract.backend import Backend
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.execution import ResultCompleted
@@ -136,8 +137,11 @@ async def test_a_limited_task_is_claimed_again_as_soon_as_it_may(backend: Backen
     assert gauges["capped"].most == 1
 
 
-async def test_asking_again_for_a_limited_task_costs_others_no_attempt(empty_node: Node) -> None:
+async def test_asking_again_for_a_limited_task_costs_others_no_attempt(
+    empty_node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """What a claim brings while it is sent again, because a task came below its limit, runs in its first attempt."""
+    monkeypatch.setattr(implied, "FRESH_FOR_S", 0.003)  # also when the limits are to be read again
     async with opened(empty_node.url) as (rig, backend), Worker(backend, app, concurrency=4):
         ids = []
         for number in range(150):

@@ -272,7 +272,7 @@ async def beside(ctx: Context) -> int:
     first, second, third = (ctx.step(name, pay, 1) for name in ("first", "second", "third"))
     await ctx.sleep("between", "1h")
     assert inspect.iscoroutine(first)
-    assert asyncio.iscoroutinefunction(ctx.step)
+    assert (inspect if sys.version_info >= (3, 12) else asyncio).iscoroutinefunction(ctx.step)
     await first
     await asyncio.gather(second, asyncio.ensure_future(ctx.step("fourth", pay, 1)))
     async with asyncio.TaskGroup() as group:

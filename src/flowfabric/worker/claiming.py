@@ -18,8 +18,8 @@ import msgspec
 
 from flowfabric.contract.backend import Stores
 from flowfabric.contract.errors import FlowFabricError, Unavailable
-from flowfabric.contract.ids import ClaimId, Kind
-from flowfabric.contract.lease import Lease, LeaseClaim
+from flowfabric.contract.ids import ClaimId
+from flowfabric.contract.lease import NO_KIND, Lease, LeaseClaim
 from flowfabric.deadlines import take_cancellation, within
 from flowfabric.telemetry import log
 from flowfabric.virtual_time import loop_time
@@ -27,7 +27,6 @@ from flowfabric.worker.leases import pause_s
 
 _LOG: Final = log.get_logger("flowfabric.worker")
 
-NO_KIND: Final = Kind("flowfabric/none")
 PAUSE_MAX_S: Final = 5.0
 REFUSED_PAUSE_S: Final = 1.0
 RECOVERY_TRIES: Final = 3

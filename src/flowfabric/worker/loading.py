@@ -9,6 +9,7 @@ import ast
 import importlib
 import inspect
 import os
+import re
 import sys
 import traceback
 from pathlib import Path
@@ -175,7 +176,7 @@ def _explain_failure(reference: str, error: BaseException) -> AppBroken:
 
 def _find_other_encoding(reference: str, error: BaseException) -> str | None:
     """Name the file, and the line if it is known, that Python could not read as text."""
-    if isinstance(error, SyntaxError) and "codec can't decode" in str(error.msg):
+    if isinstance(error, SyntaxError) and re.search("codec can't decode|^Non-UTF-8", str(error.msg)):
         return f"{error.filename}:{error.lineno}"
     if isinstance(error, SyntaxError | ValueError) and "null bytes" in str(error):  # such as UTF-16 has
         return next((str(path) for path in watched_files(reference) if b"\0" in path.read_bytes()), None)

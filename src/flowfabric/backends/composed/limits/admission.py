@@ -35,7 +35,7 @@ from flowfabric.contract import limits
 from flowfabric.contract.errors import FlowFabricError
 from flowfabric.contract.gates import GATE
 from flowfabric.contract.ids import ExecutionId
-from flowfabric.contract.lease import Lease, LeaseClaim, LeaseRelease, LeasesClaimed
+from flowfabric.contract.lease import NO_KIND, Lease, LeaseClaim, LeaseRelease, LeasesClaimed
 from flowfabric.contract.limit import Need
 from flowfabric.deadlines import within
 from flowfabric.rules import admission as rules, limit_lines
@@ -124,8 +124,9 @@ class Admission:
             if command.claim_id in self._gates.granted and (leases := await self._repeat(command)):
                 return LeasesClaimed(leases=leases)
             return await self._claim_until_admitted(store_claim, command, asking, began, None)
-        if began >= self.implied.fresh_until:
-            # Before the lease: nothing is awaited between a lease without limits and its answer.
+        # Before the lease: nothing is awaited between a lease without limits and its answer. A claim that recovers
+        # leases must not wait here, or they are handed back meanwhile.
+        if began >= self.implied.fresh_until and command.kinds != (NO_KIND,):
             await self.refresh()
         claimed = await store_claim(command)
         # An implied limit may have come while the claim waited.
