@@ -7,6 +7,7 @@ import os
 import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 from urllib.parse import quote
 
@@ -182,7 +183,7 @@ def test_a_folder_may_have_any_name(tmp_path: Path) -> None:
 def test_fsck_exits_with_1_when_something_is_wrong(tmp_path: Path) -> None:
     """A store whose rows contradict each other makes `admin fsck` exit with 1 and name the invariant."""
     flowfabric("submit", "greet", "--store", "sqlite:///broken.db", cwd=tmp_path)
-    with sqlite3.connect(tmp_path / "broken.db") as connection:
+    with closing(sqlite3.connect(tmp_path / "broken.db")) as connection, connection:
         connection.execute("UPDATE execution SET public_state = 'completed'")
     connection.close()
     done = flowfabric("admin", "fsck", "--store", "sqlite:///broken.db", cwd=tmp_path)

@@ -13,7 +13,7 @@ from flowfabric.contract.backend import Backend
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.execution import ResultCompleted
 from flowfabric.contract.ids import ClaimId, Kind
-from flowfabric.contract.lease import LeaseClaim, LeasesClaimed
+from flowfabric.contract.lease import NO_KIND, LeaseClaim, LeasesClaimed
 from flowfabric.worker import App, Context, SyncContext, Worker
 from flowfabric.worker.claiming import ClaimIds
 from flowfabric.worker.slots import Reservation, Slots
@@ -141,7 +141,7 @@ async def test_asking_again_for_a_limited_task_costs_others_no_attempt(
     empty_node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What a claim brings while it is sent again, because a task came below its limit, runs in its first attempt."""
-    monkeypatch.setattr(implied, "FRESH_FOR_S", 0.003)  # also when the limits are to be read again
+    monkeypatch.setattr(implied, "FRESH_FOR_S", 3_600)  # a claim that reads them again hands its leases back
     async with opened(empty_node.url) as (rig, backend), Worker(backend, app, concurrency=4):
         ids = []
         for number in range(150):
@@ -150,6 +150,15 @@ async def test_asking_again_for_a_limited_task_costs_others_no_attempt(
             ended = await rig.result(execution_id)
             assert isinstance(ended, ResultCompleted)
             assert ended.attempt_index == 0
+
+
+async def test_leases_are_recovered_before_limits_are_read(
+    backend: Backend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A store hands back the leases of a cancelled claim, unless its id is used again at once."""
+    monkeypatch.setattr(implied.ImpliedLimits, "refresh", None)
+    command = LeaseClaim(worker_id="w", worker_instance="w.1", lanes=("default",), kinds=(NO_KIND,))
+    assert (await backend.lease.claim(command)).leases == ()
 
 
 async def test_threads_share_the_limit(backend: Backend, rig: Rig) -> None:

@@ -18,6 +18,7 @@ from flowfabric.contract import ids, limits
 from flowfabric.contract.command import Command, by
 from flowfabric.contract.errors import FenceRequired, InvalidInput, PartialFence
 from flowfabric.contract.ids import AttemptId, ExecutionId, Lane, LeaseId
+from flowfabric.contract.nesting import check_depth
 
 JSON_CONTENT_TYPE: Final = "application/json"
 BINARY_CONTENT_TYPE: Final = "application/octet-stream"
@@ -66,8 +67,7 @@ def check_json(data: bytes, field: str) -> None:
     """Refuse bytes that are said to be JSON and cannot be read as such, also as a part of something else."""
     try:
         msgspec.json.decode(data)
-        if data.count(b"[") + data.count(b"{") > _AROUND:
-            msgspec.json.decode(b"[" * _AROUND + data + b"]" * _AROUND)
+        check_depth(data, limits.JSON_DEPTH_MAX - _AROUND)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         why = "it is nested too deeply" if isinstance(error, RecursionError) else str(error)
         raise InvalidInput(

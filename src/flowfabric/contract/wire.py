@@ -18,7 +18,7 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from flowfabric.contract import ids
+from flowfabric.contract import ids, limits
 from flowfabric.contract.errors import (
     Detail,
     FlowFabricError,
@@ -30,6 +30,7 @@ from flowfabric.contract.errors import (
     from_code,
 )
 from flowfabric.contract.manifest import Kind, Operation, Route, members_of
+from flowfabric.contract.nesting import check_depth
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.wire_problems import describe, refusal_of
 from flowfabric.contract.wire_types import Shape, is_struct, shape_of, to_contract
@@ -198,11 +199,13 @@ def read_body(decoder: msgspec.json.Decoder[Document], data: bytes) -> Document:
     Raises: `InvalidJson`, `InvalidBody` and the refusals that have a code of their own.
     """
     try:
-        return decoder.decode(data)
+        document = decoder.decode(data)
+        check_depth(data, limits.JSON_DEPTH_MAX)
     except msgspec.ValidationError as error:
         raise refusal_of(str(error)) from error
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise InvalidJson(f"the body is not well-formed JSON: {describe(error, data)}") from error
+    return document
 
 
 def _decode_body(operation: Operation, plan: _Plan, values: dict[str, Any], body: bytes) -> Any:

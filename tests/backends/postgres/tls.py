@@ -20,7 +20,21 @@ def certify(folder: Path) -> None:
     """Make `ca.pem`, and `server.pem` for 127.0.0.1 with its key."""
     key = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
     for command in (
-        ("req", "-x509", *key, "-keyout", "ca.key", "-out", "ca.pem", "-days", "2", "-subj", "/CN=test"),
+        (
+            "req",
+            "-x509",
+            *key,
+            "-keyout",
+            "ca.key",
+            "-out",
+            "ca.pem",
+            "-days",
+            "2",
+            "-subj",
+            "/CN=test",
+            "-addext",
+            "keyUsage=keyCertSign",
+        ),
         ("req", *key, "-keyout", "server.key", "-out", "server.csr", "-subj", "/CN=server"),
         (
             *("x509", "-req", "-in", "server.csr", "-CA", "ca.pem", "-CAkey", "ca.key", "-CAcreateserial"),

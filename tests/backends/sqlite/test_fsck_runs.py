@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,7 +23,7 @@ Damage = Callable[[Documents], object]
 
 def change(path: Path, damage: Damage) -> None:
     """Change the documents of a closed store's only run."""
-    with sqlite3.connect(path) as connection:
+    with closing(sqlite3.connect(path)) as connection, connection:
         stored = {
             (kind, key): msgspec.msgpack.decode(data)
             for kind, key, data in connection.execute("SELECT kind, key, data FROM document")
