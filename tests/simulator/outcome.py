@@ -54,12 +54,15 @@ class Outcome:
         self.has_all_writes = not history.had("failover")
         self.leased_at: dict[str, dict[int, float]] = defaultdict(dict)
         """By run and epoch: an instant by which the store had granted the lease."""
+        self._leased_as_rerun: set[str] = set()
         for call in history.called("lease.claim"):
             for lease in call.reply.leases if isinstance(call.reply, LeasesClaimed) else ():
                 granted_at = self.seconds(lease.lease_expires_at_ms - lease.lease_ttl_ms) + 0.001
                 is_exact = self.is_clock_steady and not has_own_clock
                 at = min(granted_at, call.ended) if is_exact else call.ended
                 self.leased_at[lease.execution_id].setdefault(lease.lease_epoch, at)
+                if lease.attempt_type.value == "replay":
+                    self._leased_as_rerun.add(lease.execution_id)
         self._history = history
         self._failover_at = max(
             (each.ended for each in history.faults if each.name == "failover"), default=-1.0
@@ -83,7 +86,7 @@ class Outcome:
         """Whether a run may have been rerun: by an operator, or by a caller that was."""
         if run in self.runs:
             return self.runs[run].info.replay_count > 0
-        return bool(self._restarted) or self._any_restarted
+        return bool(self._restarted) or self._any_restarted or run in self._leased_as_rerun
 
     def may_be_forgotten(self, run: str) -> bool:
         """Whether a failover may have lost some of a run's history."""
