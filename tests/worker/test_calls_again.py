@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections import Counter
 from collections.abc import Awaitable
 
@@ -205,3 +206,42 @@ async def test_a_call_after_one_that_was_cut_off(ff, way: str, cut: str, models:
     run = await ff.submit(fall_back, way, cut, names)
     assert await run.result() == [names[-1], "small"]
     assert ran == Counter({*names}) + Counter(["small"])
+
+
+@app.task
+async def ask_in_rounds(ctx: Context, rounds: list[list[str]]) -> list[list[str]]:
+    """Call several models at once, and give those up that take longer than a step beside them."""
+    answers = []
+    for number, models in enumerate(rounds[:-1]):
+        calls = [asyncio.ensure_future(ctx.call(think, model)) for model in models]
+        await ctx.step(f"pause {number}", asyncio.sleep, 10)
+        answers.append([each.result() for each in calls if not each.cancel()])
+        await asyncio.wait(calls)
+    answers.append(await asyncio.gather(*(ctx.call(think, model) for model in rounds[-1])))
+    await ctx.sleep("once more from the top", 1_000)
+    return answers
+
+
+@pytest.mark.parametrize("seed", [*range(30), 77])
+async def test_cut_off_calls_are_taken_up_in_any_order(ff, seed: int) -> None:
+    """Each call gets its own result. Equal calls at once may cost a further run; no others do."""
+    chance = random.Random(seed)
+    rounds = [chance.choices("abcd", k=chance.randint(1, 4)) for _ in range(chance.randint(2, 4))]
+    run = await ff.submit(ask_in_rounds, rounds)
+    assert (await run.result())[-1] == rounds[-1]
+    repeated = {model for models in rounds for model in models if models.count(model) > 1}
+    assert {model for model, runs in ran.items() if runs > 1} == repeated
+
+
+@app.task
+async def ask_after_another(ctx: Context) -> list[str]:
+    await ctx.first("in time", answer=ctx.call(think, "big"), late=10)
+    answers = [await ctx.call(think, model) for model in ("small", "big", "big")]
+    await ctx.sleep("once more from the top", 1_000)
+    return answers
+
+
+async def test_a_cut_off_call_is_taken_up_once_after_another(ff) -> None:
+    run = await ff.submit(ask_after_another)
+    assert await run.result() == ["small", "big", "big"]
+    assert ran == {"small": 1, "big": 2}

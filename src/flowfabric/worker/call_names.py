@@ -17,6 +17,12 @@ class CallNames:
         self._taken: set[str] = set()
         self.first_arguments: dict[str, str] = {}
         """By the names of calls that were given up: the digests of the arguments that they stand for."""
+        self.given_up: dict[tuple[str, str], dict[str, BaseException]] = {}
+        """By plain name and digest of the arguments: the calls that were given up, each with its cancel."""
+        self.taken_up: dict[str, str] = {}
+        """The calls that others have taken up, by the names of the entries that say so."""
+        self.in_use: set[str] = set()
+        """The names of numbered calls that are under way or have ended."""
         self._lowest: dict[str, int] = {}
         """By name: all lower numbers are taken."""
         self.formerly: dict[str, Sequence[str]] = {}

@@ -20,6 +20,7 @@ from flowfabric.contract.relations import called_by
 from flowfabric.contract.step import StepDone, StepInfo
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.replay.timers import Site, Timer, TimerId, entry_of, timers_in
+from flowfabric.worker.step_records import is_given_up
 
 if TYPE_CHECKING:
     from flowfabric.worker.steps import Steps
@@ -165,6 +166,8 @@ class Sequencer:
         first, second = next(upcoming, None), next(upcoming, None)
         if first is None or first[0] != name or (second is not None and second[1].turn == turn):
             return False
+        if second is not None and isinstance(second[0], str) and is_given_up(second[0]):
+            return False  # branches have to begin before they are cancelled, as they did then
         del self._expected[name]
         return True
 
