@@ -14,7 +14,7 @@ from flowfabric.backends.valkey.keys import GLOBAL_SLOT, Partition
 from flowfabric.backends.valkey.library_loading import UNUSED_AFTER_MS
 from flowfabric.backends.valkey.store import Store, open_store
 from tests.faults.judging import judge
-from tests.faults.load import loading
+from tests.faults.load import Load, loading
 from tests.faults.processes import Target
 from tests.faults.scenes import all_working, blocking, end_workers
 from tests.faults.valkey.other_version import copy_with_another_library
@@ -45,6 +45,15 @@ def libraries(server: Node) -> set[str]:
     """Return the names of the libraries that a server has."""
     found = (dict(zip(entry[::2], entry[1::2], strict=True)) for entry in server.call("FUNCTION", "LIST"))
     return {entry[b"library_name"].decode() for entry in found}
+
+
+async def go_on_until_loaded(load: Load, server: Node, wanted: set[str]) -> None:
+    """Let the load go on until a server has these libraries: the next results may be those of earlier calls."""
+    for _ in range(50):
+        await load.progress()
+        if libraries(server) == wanted:
+            break
+    assert libraries(server) == wanted
 
 
 @contextlib.asynccontextmanager
@@ -86,8 +95,7 @@ async def test_functions_are_flushed_under_load(single: Node) -> None:
         for _ in range(5):
             await load.progress(8)
             single.call("FUNCTION", "FLUSH")
-        await load.progress()
-        assert libraries(single) == {MINE}
+        await go_on_until_loaded(load, single, {MINE})
         assert not load.unavailable, "a call that misses its function is made again, not refused"
         await judge(load.backend, await load.finish())
 
@@ -118,8 +126,7 @@ async def test_an_old_and_a_new_version_work_side_by_side(single: Node, tmp_path
             now_ms = await store.calls.now_ms()
             single.call("HSET", keys.LIBRARIES, old, now_ms - UNUSED_AFTER_MS - 1)
             assert await store.registration.remove_unused() == [old]
-            await load.progress()
-            assert libraries(single) == {old, MINE}
+            await go_on_until_loaded(load, single, {old, MINE})
             seen = await load.finish()
             end_workers(load, tmp_path, [worker])
             assert worker.log() == ""
