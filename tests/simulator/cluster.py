@@ -107,7 +107,7 @@ class Cluster:
             )
             await machine.worker.run()
             if backend:
-                await backend._admissions.close()
+                await backend._decided.admissions.close()
             machine.die()
 
         machine.on_death += [

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from itertools import chain
 from pathlib import Path
 
 import pytest
 
 from flowfabric.backends.clock import ManualClock
 from flowfabric.backends.composed.limits import implied
+from flowfabric.backends.sqlite.backend import SqliteBackend
 from flowfabric.backends.sqlite.rows import Snapshot
 from flowfabric.backends.sqlite.writer import Transaction, Writer
 from flowfabric.contract import ids
@@ -25,7 +27,9 @@ from flowfabric.contract.execution import (
 )
 from flowfabric.contract.ids import ClaimId, ExecutionId, Kind, Lane
 from flowfabric.contract.lease import LeaseHistory
-from tests.backends.sqlite.store import claim, claiming, complete, create, create_many, opened, settled
+from flowfabric.contract.policies import ExecutionPolicy, KindQuota
+from flowfabric.contract.worker import KindDefaults, WorkerRegister
+from tests.backends.sqlite.store import claim, claiming, complete, create, opened, settled
 
 INSERT = "INSERT INTO kind_default (namespace, kind, defaults) VALUES (?, 'x', '{}')"
 COUNT = "SELECT count(*) FROM kind_default"
@@ -235,17 +239,33 @@ async def test_closing_finishes_what_is_queued(tmp_path: Path) -> None:
 
 
 async def test_several_loops_use_one_store(tmp_path: Path) -> None:
-    """A call from another thread's event loop is served there."""
+    """The loops of several threads register, claim under a limit and complete at once, as a lease thread may."""
+    policy = ExecutionPolicy(quota=KindQuota(max_running=3))
+    defaults = (KindDefaults(kind=Kind("k"), policy=policy),)
+
+    async def work(store: SqliteBackend, name: str) -> list[ExecutionId]:
+        done = []
+        async with asyncio.timeout(60):
+            while len(done) < 10:
+                command = WorkerRegister(
+                    worker_id=name, worker_instance=name, lanes=("default",), defaults=defaults
+                )
+                await store.worker.register(command)
+                for lease in await claim(store, name, wait_ms=1_000):
+                    await complete(store, lease)
+                    done.append(lease.execution_id)
+        await store._decided.admissions.close()
+        return done
+
+    def elsewhere(store: SqliteBackend, name: str) -> list[ExecutionId]:
+        # In debug mode a loop raises when another thread touches it.
+        return asyncio.run(work(store, name), debug=True)
+
     async with opened(tmp_path / "store.db") as store:
-        await create_many(store, 2)
-
-        def elsewhere() -> int:
-            return len(asyncio.run(claim(store, "elsewhere", wait_ms=1_000)))
-
-        there, here = await asyncio.gather(
-            asyncio.get_running_loop().run_in_executor(None, elsewhere), claim(store, wait_ms=1_000)
-        )
-        assert there == len(here) == 1
+        created = [await create(store, policy=policy) for _ in range(30)]
+        there = (asyncio.to_thread(elsewhere, store, name) for name in "ab")
+        done = await asyncio.gather(work(store, "here"), *there)
+    assert sorted(chain(*done)) == sorted(created)
 
 
 async def test_a_read_that_takes_too_long_is_stopped(tmp_path: Path) -> None:
