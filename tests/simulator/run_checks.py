@@ -301,12 +301,20 @@ def _has_failed_with_cause(outcome: Outcome, history: History, run: str) -> bool
     )
 
 
+def _is_of_newer_code(history: History, note: Any) -> bool:
+    """Whether an undoing has made a promise with code that the run itself never had: that step has not begun."""
+    starts = (each for each in history.notes["start"] if each.run == note.run and not each.is_past)
+    return all(each.version != note.version for each in starts)
+
+
 def check_undoing(outcome: Outcome, history: History) -> None:
     """All that a failed run promised to undo is undone, the last first. Nothing of a successful run is."""
     names: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
     first_at: dict[tuple[str, str, str], float] = {}
     for event in ("promising", "promised", "undone"):
         for note in history.notes[event]:
+            if event == "promised" and _is_of_newer_code(history, note):
+                continue
             if note.name not in names[note.run][event]:
                 first_at[note.run, event, note.name] = note.t
                 names[note.run][event].append(note.name)

@@ -110,6 +110,17 @@ def check_starts_end(outcome: Outcome, history: History) -> None:
             history.violate("a task function never ends", note, note.run)
 
 
+def check_resuming(outcome: Outcome, history: History) -> None:
+    """`ctx.is_resumed` says whether the task has begun before in this attempt."""
+    begun = set()
+    for note in history.notes["start"]:
+        if note.is_past or outcome.may_be_forgotten(note.run):
+            continue
+        if note.is_resumed != (note.attempt_id in begun):
+            history.violate(f"is_resumed is {note.is_resumed}, and wrong", note, note.run)
+        begun.add(note.attempt_id)
+
+
 def check_step_keys(outcome: Outcome, history: History) -> None:
     """A step keeps its key until it is rerun. It has a new one once it is undone, and shares it with no other."""
     cancelled = {run.info.tags.get(UNDOES_TAG) for run in outcome.runs.values() if run.state == "cancelled"}
@@ -280,21 +291,20 @@ def _leaves(error: BaseException) -> list[BaseException]:
 
 
 def _may_not_undo(result: Any, outcome: Outcome, history: History) -> bool:
-    """Whether code has changed, an operator has cancelled an undoing, or a task was ended just as it failed."""
+    """Whether code has changed, an operator has stopped an undoing or rerun a call, or a task ended as it failed."""
     undoings = (run for run in outcome.runs.values() if UNDOES_TAG in run.info.tags)
     is_unsure = "there may be more to undo, but the task raised" in result.message
+    is_unsure |= "was rerun since" in result.message and any(map(outcome.was_rerun, outcome.runs))
     return is_unsure or history.had("deploy", "canary") or any(run.state == "cancelled" for run in undoings)
 
 
 def check_warnings(outcome: Outcome, history: History) -> None:
     """Correct code is not warned of. Events of the worker's own have names, and warnings about code are sentences."""
-    # A branch that has paused the run ends at once at the next start, before the others of its race begin.
-    paused = {note.run for note in history.notes["delays"] if note.is_in_race}
     for line in history.warnings:
         found = re.search(r"event=['\"]([^=]* [^=]* [^=]* .*) execution_id='([^']+)'", line)
         if not found or not outcome.is_one_story(found[2]) or _has_changed(history, found[2]):
             continue
-        if found[2] not in paused and not _is_left_by_gather(history, found[2], found[1]):
+        if not _is_left_by_gather(history, found[2], found[1]):
             history.violate("correct code is warned of", found[1], found[2])
 
 
@@ -314,7 +324,12 @@ def check_questions(outcome: Outcome, history: History) -> None:
 
 
 def _has_changed(history: History, run: str) -> bool:
-    """Whether a run's code took another way: by a new version, or by an error of a branch outside of steps."""
+    """Whether a run's code took another way: by a new version, an error of a branch outside of steps, or a pause.
+
+    A branch that has paused the run ends at once at the next start, before the others of its race begin.
+    """
+    if any(note.run == run and note.is_in_race for note in history.notes["delays"]):
+        return True
     versions = {note.version for note in history.notes["changes"] if note.run == run}
     return len(versions) > 1 or history.counts[run, "note fails"] > 0
 

@@ -145,7 +145,8 @@ class Interpreter:
         History.current.note(event, self.ctx.execution_id, **self.about, **fields)
 
     async def run(self, plan: list[Item]) -> list[Any]:
-        self.note("start", is_past=self.ctx._run.is_past)
+        run = self.ctx._run
+        self.note("start", is_past=run.is_past, is_resumed=run.is_resumed, attempt_id=run.lease.attempt_id)
         self.plan = plan
         try:
             values = []

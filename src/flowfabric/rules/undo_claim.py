@@ -7,6 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from flowfabric.contract.execution import ExecutionRecord
+from flowfabric.contract.lease import BY_LIMIT
 from flowfabric.contract.payloads import Fence
 from flowfabric.contract.states import (
     DELAYED,
@@ -21,7 +22,7 @@ from flowfabric.rules import fencing, transitions
 from flowfabric.rules.decision import Decision, Loaded
 from flowfabric.rules.lease_holder import accept
 
-REASON = "limit"
+REASON = BY_LIMIT
 """The reason in the history and in the record of a run that waits in line."""
 
 

@@ -12,12 +12,18 @@ from flowfabric.contract.budget import HardBreach, UsageApplied
 from flowfabric.contract.conditions import Single
 from flowfabric.contract.errors import Refused
 from flowfabric.contract.execution import ExecutionDelay, ExecutionFail
-from flowfabric.contract.lease import Lease
+from flowfabric.contract.lease import BY_LIMIT, Lease
 from flowfabric.contract.limit import Held, HeldBy
 from flowfabric.contract.limit_words import describe_hold
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.states import FailureClass
-from flowfabric.contract.suspension import REJECTION_FAILS, Suspend, SuspensionReason, WaitpointCreate
+from flowfabric.contract.suspension import (
+    BUDGET_QUESTION,
+    REJECTION_FAILS,
+    Suspend,
+    SuspensionReason,
+    WaitpointCreate,
+)
 from flowfabric.rules.admission import Denial
 from flowfabric.rules.undo_claim import turn_back
 
@@ -36,7 +42,10 @@ async def deny(decided: Decider, lease: Lease, denial: Denial) -> bool:
         if denial.held and denial.again_at_ms is not None and not denial.line:
             await decided.stores["execution"].delay(
                 ExecutionDelay(
-                    execution_id=lease.execution_id, fence=lease.fence, delay_until_ms=denial.again_at_ms
+                    execution_id=lease.execution_id,
+                    fence=lease.fence,
+                    delay_until_ms=denial.again_at_ms,
+                    actor=BY_LIMIT,
                 )
             )
             return False
@@ -63,7 +72,7 @@ async def _fail(decided: Decider, lease: Lease, held: Held) -> None:
 
 async def _ask(decided: Decider, lease: Lease, held: Held) -> None:
     """Suspend a run until a person has raised the limit and approved."""
-    key = f"budget {held.name}: {held.maximum} {held.dimension}"
+    key = f"{BUDGET_QUESTION}{held.name}: {held.maximum} {held.dimension}"
     store = decided.stores["suspension"]
     about = Payload(msgspec.json.encode(f"{describe_hold(held)}. Raise the limit, then approve."))
     await store.create_waitpoint(
