@@ -51,6 +51,7 @@ class Outcome:
         """Without those that retention has removed."""
         self.budgets: list[tuple[str, Any]] = []
         self.is_clock_steady = not history.had(*CLOCK_FAULTS)
+        self.is_lease_time_exact = self.is_clock_steady and not has_own_clock
         self.has_all_writes = not history.had("failover")
         self.leased_at: dict[str, dict[int, float]] = defaultdict(dict)
         """By run and epoch: an instant by which the store had granted the lease."""
@@ -58,8 +59,7 @@ class Outcome:
         for call in history.called("lease.claim"):
             for lease in call.reply.leases if isinstance(call.reply, LeasesClaimed) else ():
                 granted_at = self.seconds(lease.lease_expires_at_ms - lease.lease_ttl_ms) + 0.001
-                is_exact = self.is_clock_steady and not has_own_clock
-                at = min(granted_at, call.ended) if is_exact else call.ended
+                at = min(granted_at, call.ended) if self.is_lease_time_exact else call.ended
                 self.leased_at[lease.execution_id].setdefault(lease.lease_epoch, at)
                 if lease.attempt_type.value == "replay":
                     self._leased_as_rerun.add(lease.execution_id)

@@ -29,6 +29,7 @@ from flowfabric.contract.states import TERMINAL_STATES, LaneState
 from flowfabric.contract.suspension import SuspensionList
 from flowfabric.worker import calls
 from tests.simulator import (
+    attempt_checks,
     faults,
     lateness,
     limit_checks,
@@ -231,8 +232,9 @@ class Simulation:
                 await try_once(self.clients.of["default"].run(root).cancel("too many retries"))
 
     async def _check(self, outcome: Outcome) -> None:
-        for check in (*run_checks.CHECKS, *task_checks.CHECKS, *limit_checks.CHECKS, *reader_checks.CHECKS):
-            check(outcome, self.history)
+        for module in (run_checks, attempt_checks, task_checks, limit_checks, reader_checks):
+            for check in module.CHECKS:
+                check(outcome, self.history)
         await store_checks.check_store(self.cluster, self.history)
 
     async def _outlast_retention(self) -> None:

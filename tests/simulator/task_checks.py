@@ -110,17 +110,6 @@ def check_starts_end(outcome: Outcome, history: History) -> None:
             history.violate("a task function never ends", note, note.run)
 
 
-def check_resuming(outcome: Outcome, history: History) -> None:
-    """`ctx.is_resumed` says whether the task has begun before in this attempt."""
-    begun = set()
-    for note in history.notes["start"]:
-        if note.is_past or outcome.may_be_forgotten(note.run):
-            continue
-        if note.is_resumed != (note.attempt_id in begun):
-            history.violate(f"is_resumed is {note.is_resumed}, and wrong", note, note.run)
-        begun.add(note.attempt_id)
-
-
 def check_step_keys(outcome: Outcome, history: History) -> None:
     """A step keeps its key until it is rerun. It has a new one once it is undone, and shares it with no other."""
     cancelled = {run.info.tags.get(UNDOES_TAG) for run in outcome.runs.values() if run.state == "cancelled"}

@@ -145,8 +145,16 @@ class Interpreter:
         History.current.note(event, self.ctx.execution_id, **self.about, **fields)
 
     async def run(self, plan: list[Item]) -> list[Any]:
-        run = self.ctx._run
-        self.note("start", is_past=run.is_past, is_resumed=run.is_resumed, attempt_id=run.lease.attempt_id)
+        ctx = self.ctx
+        self.note(
+            "start",
+            is_past=ctx._run.is_past,
+            is_resumed=ctx.is_resumed,
+            attempt_id=ctx._run.lease.attempt_id,
+            retry_count=ctx.retry_count,
+            timeout_at_ms=ctx.attempt_timeout_at_ms,
+            deadline_at_ms=ctx.deadline_at_ms,
+        )
         self.plan = plan
         try:
             values = []

@@ -17,7 +17,7 @@ from flowfabric.contract import gates, limits, tracks
 from flowfabric.contract.documents import DocumentKey, DocumentKind
 from flowfabric.contract.execution import ExecutionDefinition
 from flowfabric.contract.ids import ExecutionId, WorkerInstance
-from flowfabric.contract.lease import CALLER_GONE, Lease, LeaseEvent
+from flowfabric.contract.lease import BY_LIMIT, CALLER_GONE, Lease, LeaseEvent
 from flowfabric.contract.payloads import Fence
 from flowfabric.contract.relations import UNDOES_TAG
 from flowfabric.contract.states import AttemptType, LeaseEventName
@@ -120,7 +120,7 @@ def last_runner(events: Sequence[LeaseEvent], lease: Lease) -> WorkerInstance | 
     unused = {
         event.lease_epoch
         for event in events
-        if event.actor in (OTHER_CODE, OTHER_INPUT) or event.reason in (CALLER_GONE, undo_claim.REASON)
+        if event.actor in (OTHER_CODE, OTHER_INPUT, BY_LIMIT) or event.reason in (CALLER_GONE, BY_LIMIT)
     }
     for event in reversed(events):
         if event.name is LeaseEventName.REPLAY_INITIATED:

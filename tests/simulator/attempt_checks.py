@@ -1,0 +1,147 @@
+"""Checks of attempts, their times and their workers: as tasks see them, and as the store lists them."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from itertools import pairwise
+from typing import Any
+
+from flowfabric.client.durations import milliseconds
+from flowfabric.contract.lease import NO_KIND, LeasesClaimed
+from tests.simulator.history import History
+from tests.simulator.outcome import NEVER, Outcome, Run
+from tests.simulator.tasks import OPTIONS
+
+TYPE_AFTER = {"ended_failure": "retry", "interrupted_reclaimed": "reclaim"}
+CLOCKS_APART_MS = 500
+"""A worker reports a timeout by its estimate of the store's time."""
+
+
+def _runs(outcome: Outcome, history: History) -> Iterator[tuple[str, Run, dict[str, Any], list[Any]]]:
+    """Yield the runs of tasks whose history is whole, each with its task's options and its starts."""
+    starts = defaultdict(list)
+    for note in history.notes["start"]:
+        if not note.is_past:
+            starts[note.run].append(note)
+    for run_id, run in outcome.runs.items():
+        options = OPTIONS.get(run.info.kind.removesuffix("-renamed"))
+        if run.is_of_task and options is not None and not outcome.may_be_forgotten(run_id):
+            yield run_id, run, options, starts[run_id]
+
+
+def _ms(options: dict[str, Any], name: str) -> Any:
+    return milliseconds(options[name], name) if name in options else None
+
+
+def check_resuming(outcome: Outcome, history: History) -> None:
+    """`ctx.is_resumed` says whether the task has begun before in this attempt."""
+    for run_id, _, _, starts in _runs(outcome, history):
+        for at, note in enumerate(starts):
+            if note.is_resumed != any(each.attempt_id == note.attempt_id for each in starts[:at]):
+                history.violate(f"is_resumed is {note.is_resumed}, and wrong", note, run_id)
+
+
+def check_attempts(outcome: Outcome, history: History) -> None:
+    """Attempts follow each other, each for the reason that its type names, and end with their run."""
+    for run_id, run, _, starts in _runs(outcome, history):
+        attempts = sorted(run.attempts, key=lambda each: each.attempt_index)
+        by_id = {each.attempt_id: each for each in attempts}
+        if [each.attempt_index for each in attempts] != list(range(run.info.attempt_count)):
+            history.violate("attempts are not all listed", (run.info, attempts), run_id)
+        for note in starts:
+            if note.attempt_id not in by_id or by_id[note.attempt_id].attempt_index != note.attempt:
+                history.violate("a task ran in an attempt that is not listed", note, run_id)
+        for before, after in pairwise(attempts):
+            if after.attempt_type.value not in ("replay", TYPE_AFTER.get(before.state.value)):
+                history.violate("an attempt has the wrong type", (before, after), run_id)
+            if not before.started_at_ms <= (before.ended_at_ms or NEVER) <= after.started_at_ms:
+                history.violate("attempts overlap", (before, after), run_id)
+        if run.result is not None and attempts and attempts[-1].ended_at_ms is None:
+            history.violate("an attempt outlasts its run", attempts[-1], run_id)
+
+
+def check_retry_counts(outcome: Outcome, history: History) -> None:
+    """Only failures use up retries, a run fails when they are used up, and a retry waits for its backoff."""
+    for run_id, run, options, starts in _runs(outcome, history):
+        if outcome.was_rerun(run_id) or any(note.life for note in starts):
+            continue
+        failed = [each for each in run.attempts if each.state.value == "ended_failure"]
+        for note in starts:
+            if note.retry_count != sum(each.attempt_index < note.attempt for each in failed):
+                history.violate("retries are miscounted", note, run_id)
+        is_retryable = run.state == "failed" and run.result.failure_class.value in ("transient", "timeout")
+        if is_retryable and len(failed) <= options.get("retries", 0):
+            history.violate("a run fails with retries left", run.result, run_id)
+        for before, after in pairwise(sorted(run.attempts, key=lambda each: each.attempt_index)):
+            if before in failed and after.started_at_ms < before.ended_at_ms + _ms(options, "backoff"):
+                history.violate("a retry is early", (before, after), run_id)
+
+
+def check_timeouts(outcome: Outcome, history: History) -> None:
+    """Each start has its task's whole `timeout`, and only that."""
+    for run_id, run, options, starts in _runs(outcome, history) if outcome.is_clock_steady else ():
+        acquired = [each for each in run.lease_events if each.name.value == "acquired"]
+        timeout_ms = _ms(options, "timeout")
+        ends = {each.lease_epoch: timeout_ms and each.at_ms + timeout_ms for each in acquired}
+        for note in starts:
+            if note.timeout_at_ms != ends.get(note.epoch, note.timeout_at_ms):
+                history.violate("a start has another timeout", note, run_id)
+        last = {each.attempt_id: ends[each.lease_epoch] or NEVER for each in acquired}
+        for attempt in run.attempts:
+            has_timed_out = attempt.failure is not None and attempt.failure.category == "attempt_timeout"
+            if has_timed_out and attempt.ended_at_ms < last[attempt.attempt_id] - CLOCKS_APART_MS:
+                history.violate("an attempt times out early", attempt, run_id)
+
+
+def check_deadlines(outcome: Outcome, history: History) -> None:
+    """A run expires by the deadline that its task sees, and does not complete after it."""
+    moved = {each.execution_id for each in history.requested("execution.set_deadline")}
+    for run_id, run, _, starts in _runs(outcome, history) if outcome.is_clock_steady else ():
+        if starts and run_id not in moved and not outcome.was_rerun(run_id):
+            deadline = starts[-1].deadline_at_ms or NEVER
+            if run.state == "expired" and run.info.completed_at_ms < deadline:
+                history.violate("a run expires early", (run.result, deadline), run_id)
+            if run.state == "completed" and run.info.completed_at_ms > deadline:
+                history.violate("a run completes after its deadline", (run.info, deadline), run_id)
+
+
+def check_claims(outcome: Outcome, history: History) -> None:
+    """A claim gets only runs that it asks for and can run, and none from a paused queue."""
+    pauses = _pauses(history) if outcome.has_all_writes else []
+    for call in history.called("lease.claim"):
+        claim, leases = call.command, call.reply.leases if isinstance(call.reply, LeasesClaimed) else ()
+        for lease in leases if claim.kinds != (NO_KIND,) else ():
+            fits = (
+                lease.namespace == claim.namespace and lease.lane in claim.lanes and lease.kind in claim.kinds
+            )
+            if (
+                not fits
+                or len(leases) > claim.max_tasks
+                or (lease.kind == "special" and "gpu" not in claim.capabilities)
+            ):
+                history.violate(
+                    "a claim gets a run that does not fit", (claim, lease.kind), lease.execution_id
+                )
+            at = outcome.leased_at[lease.execution_id][lease.lease_epoch]
+            asked_at = at - 0.002 if outcome.is_lease_time_exact else -NEVER
+            if lease.lane == "default" and any(since < asked_at and at < until for since, until in pauses):
+                history.violate("a paused queue gives out a run", (at, pauses), lease.execution_id)
+
+
+def _pauses(history: History) -> list[tuple[float, float]]:
+    """Return the times in which the default queue was paused for certain."""
+    ended = {id(call.command): call.ended for call in history.called("lane.set_state")}
+    others = [
+        (at, ended.get(id(each), NEVER))
+        for at, name, each in history.requests
+        if name == "lane.set_state" and each.state.value != "paused"
+    ]
+    return [
+        (call.ended, min((at for at, end in others if end >= call.began), default=NEVER))
+        for call in history.called("lane.set_state")
+        if call.is_ok and call.command.state.value == "paused"
+    ]
+
+
+CHECKS = [check for name, check in tuple(globals().items()) if name.startswith("check_")]
