@@ -25,6 +25,7 @@ from flowfabric.contract.execution import (
 from flowfabric.contract.ids import DEFAULT_NAMESPACE
 from flowfabric.contract.limit import Held
 from flowfabric.contract.merged import parts_in
+from flowfabric.contract.paging import pages
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.relations import FLOW_LANE, called_by
 from flowfabric.contract.states import BlockingReason, FailureClass, PublicState
@@ -48,7 +49,8 @@ async def describe(session: Session, execution_id: Id) -> None:
     if session.as_json:
         output.document(snapshot)
         return
-    attempts = (await client.stores.attempt.list(AttemptList(execution_id=whole))).attempts
+    listed = pages(client.stores.attempt.list, AttemptList(execution_id=whole))
+    attempts = tuple([each async for page in listed for each in page.attempts])
     facts = _facts(
         snapshot, traceback=_traceback(snapshot, attempts), payloads=await _payloads(client, snapshot)
     )

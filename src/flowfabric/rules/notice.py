@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from flowfabric.contract.execution import CausesFound, HeldFound
+from flowfabric.contract.ids import Namespace
 from flowfabric.contract.notice import Notice
 from flowfabric.contract.payloads import without_sealed
 from flowfabric.contract.suspension import SuspensionInfo, SuspensionReason
@@ -80,19 +81,20 @@ def failing(lately: CausesFound, day: CausesFound) -> Iterator[Due]:
 
 def waiting(suspensions: Iterable[SuspensionInfo], now_ms: int, after_ms: int) -> Iterator[Due]:
     """Tell of tasks whose runs have waited for people for longer than `after_ms`."""
-    groups: dict[str, list[SuspensionInfo]] = {}
+    groups: dict[tuple[Namespace, str], list[SuspensionInfo]] = {}
     for one in suspensions:
         asks = one.reason in ASKING or any(each.digest for each in one.waitpoints)
         if asks and now_ms - one.suspended_at_ms >= after_ms:
-            groups.setdefault(one.kind, []).append(one)
-    for kind, group in groups.items():
+            groups.setdefault((one.namespace, one.kind), []).append(one)
+    for (namespace, kind), group in groups.items():
         oldest_ms = min(one.suspended_at_ms for one in group)
         yield Due(
-            f"waiting\0{kind}",
+            f"waiting\0{namespace}\0{kind}",
             Notice(
                 type="people.waiting",
                 message=f"{_runs(len(group))} of {kind} wait{'s' * (len(group) == 1)} for an answer, "
                 f"the first for {(now_ms - oldest_ms) // 60_000} minutes",
+                namespace=namespace,
                 kinds=(kind,),
                 count=len(group),
                 since_ms=oldest_ms,

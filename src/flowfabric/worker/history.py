@@ -25,6 +25,7 @@ from flowfabric.contract.execution import (
 )
 from flowfabric.contract.flow import FlowListMembers, MemberInfo
 from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.paging import pages
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG
 from flowfabric.contract.states import ATTEMPT_ENDED, TERMINAL_STATES, PublicState
@@ -141,7 +142,7 @@ async def _read_failure(stores: Stores, snapshot: ExecutionSnapshot) -> str:
     if snapshot.failure is not None or not snapshot.retry_count:
         return snapshot.failure.message if snapshot.failure is not None else ""
     command = AttemptList(execution_id=snapshot.execution_id, limit=limits.ATTEMPT_PAGE_MAX)
-    attempts = (await stores.attempt.list(command)).attempts
+    attempts = [each async for page in pages(stores.attempt.list, command) for each in page.attempts]
     return next((each.failure.message for each in reversed(attempts) if each.failure is not None), "")
 
 

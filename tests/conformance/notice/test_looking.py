@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from flowfabric.backends.composed import notice
+from flowfabric.contract import limits
+from flowfabric.contract.conditions import Single
 from tests.conformance.execution.test_causes import fail
 from tests.conformance.world import World
 
@@ -34,3 +38,20 @@ async def test_failing_as_usual(world: World) -> None:
     for _ in range(5):
         await fail(world, "flaky", "away")
     assert await told(world) == []
+
+
+async def test_an_approval_behind_other_waits(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Older runs that wait for a signal hide no approval, and each namespace gets its own notice."""
+    monkeypatch.setattr(limits, "SUSPENSION_PAGE_MAX", 2)
+    waits = [("default", "other", "signal")] * 3 + [("default", "k", "signal")] * 5
+    for namespace, kind, reason in (*waits, ("default", "k", "approval"), ("shop", "k", "approval")):
+        await world.create(namespace=namespace, kind=kind)
+        lease = await world.claim_one(namespace=namespace)
+        await world.suspension.suspend(lease, condition=Single(waitpoint="a"), reason=f"waiting_for_{reason}")
+        world.clock.advance(1)
+    assert await told(world) == []
+    world.clock.advance(HOUR_MS)
+    found = await notice.look(world.backend, HOUR_MS, HOUR_MS)
+    assert [(each.type, each.namespace, each.kinds, each.count) for _, each in found] == [
+        ("people.waiting", namespace, ("k",), 1) for namespace in ("default", "shop")
+    ]
