@@ -174,7 +174,9 @@ class Clients:
         client, began = self.of[event["namespace"]], now()
         run = await persist(lambda: submit(client))
         if run is not None:
-            about = {name: event.get(name) for name in ("id", "act", "key", "namespace", "kind", "delay")}
+            about = {
+                name: event.get(name) for name in ("id", "act", "key", "namespace", "kind", "delay", "quota")
+            }
             History.current.note("submitted", run.id, began=began, **about)
         self._runs[event["id"]].set_result(run and (client, run))
 

@@ -26,6 +26,7 @@ from tests.simulator.store import Store
 
 WORKERS = 3
 """Workers of the default namespace; each other namespace has one."""
+CONCURRENCY = 6
 RESTART_S = 0.5
 
 
@@ -97,7 +98,7 @@ class Cluster:
                 worker_id=f"worker{slot}",
                 instance=machine.name + suffix,
                 namespace=namespace,
-                concurrency=6,
+                concurrency=CONCURRENCY,
                 capabilities=["gpu"] * (slot < len(self.namespaces)),
                 stores_factory=None if backend else connect,
                 source=Source(),

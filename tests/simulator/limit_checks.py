@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterator
 from typing import Any
 
+from flowfabric.backends.composed.limits.implied import FRESH_FOR_S
 from tests.simulator import tasks
+from tests.simulator.cluster import CONCURRENCY
 from tests.simulator.history import History
 from tests.simulator.outcome import NEVER, Outcome
 
 LEASES_IN_VAIN_MAX = 100
+QUOTAS = {"gate", *(f"kind:{kind}" for kind in ("capped", "tenant", "threaded", "rated", "run_rated"))}
 
 
 def _lease_span(outcome: Outcome, note: Any) -> tuple[float, float] | None:
@@ -30,51 +34,96 @@ def _is_exact(outcome: Outcome) -> bool:
     return outcome.is_clock_steady and outcome.has_all_writes
 
 
-def check_max_running(outcome: Outcome, history: History) -> None:
-    """No more tasks run at once under live leases than a quota allows."""
-    if not _is_exact(outcome):
-        return
-    deleted = {command.quota_id for command in history.requested("quota.delete")}
-    most = dict(tasks.MAX_RUNNING)
-    for command in history.requested("quota.change"):
-        if command.quota_id == "kind:tenant":
-            most["tenant"] = max(most["tenant"], command.max_running)
+def _starts(outcome: Outcome, history: History) -> Iterator[tuple[Any, float, float]]:
+    """Yield each start of a task under a live lease, when that was granted, and when task or lease ended."""
     ended_at = {(note.run, note.start): note.t for note in history.notes["end"]}
-    changes = defaultdict(list)
-    for note in history.notes["start"]:
-        name = "gate" if note.kind == "gated" else f"kind:{note.kind}"
-        if (
-            note.kind not in most
-            or name in deleted
-            or note.is_past
-            or (span := _lease_span(outcome, note)) is None
-        ):
-            continue
-        end = min(ended_at.get((note.run, note.start), NEVER), note.by.died_at or NEVER, span[1])
-        if end > note.t:
-            group = note.kind, note.namespace, note.tenant if note.kind == "tenant" else ""
-            changes[group] += [(note.t, True, note.run), (end, False, note.run)]
-    for group, of_group in changes.items():
-        running = set()
-        for at, starts, run in sorted(of_group):
-            (running.add if starts else running.discard)(run)
-            if len(running) > most[group[0]]:
-                history.violate(f"more run at once than a quota allows: {group[0]}", (at, sorted(running)))
-                break
+    for note in history.notes["start"] if _is_exact(outcome) else ():
+        if not note.is_past and (span := _lease_span(outcome, note)) is not None and note.t <= span[1]:
+            yield (
+                note,
+                span[0],
+                min(ended_at.get((note.run, note.start), NEVER), note.by.died_at or NEVER, span[1]),
+            )
+
+
+def _quotas_of(outcome: Outcome, history: History, note: Any) -> set[str]:
+    """Return the quotas of a start: its task's, and the named one of any run above it."""
+    gated = {each.run for each in history.notes["submitted"] if each.quota}
+    above = [each.info for each in outcome.lineage(note.run)]
+    has_gate = any(info.kind == "gated" or info.execution_id in gated for info in above)
+    return {f"kind:{note.kind}", *["gate"] * has_gate}
+
+
+def _find_too_many(spans: list[tuple[float, float, str]], most: int) -> Any:
+    running = set()
+    changes = [each for began, end, run in spans if end > began for each in ((began, 1, run), (end, 0, run))]
+    for at, starts, run in sorted(changes):
+        (running.add if starts else running.discard)(run)
+        if len(running) > most:
+            return at, sorted(running)
+    return None
+
+
+def check_max_running(outcome: Outcome, history: History) -> None:
+    """No more tasks run at once under live leases than a quota or a worker allows."""
+    most = {f"kind:{kind}": count for kind, count in tasks.MAX_RUNNING.items()}
+    most |= {"gate": most.pop("kind:gated"), "concurrency": CONCURRENCY, "max_concurrency": 2}
+    for command in history.requested("quota.change", "quota.create"):
+        most[command.quota_id] = max(most.get(command.quota_id, 0), command.max_running or 0)
+    for command in history.requested("quota.delete"):
+        most.pop(command.quota_id, None)
+    limited = {
+        call.command.namespace: call.ended + FRESH_FOR_S
+        for call in reversed([*history.called("quota.create")])
+        if call.is_ok and call.command.quota_id == "lane:default"
+    }
+    spans = defaultdict(list)
+    for note, leased_at, end in _starts(outcome, history):
+        groups = {
+            (name, note.tenant * (name == "kind:tenant")) for name in _quotas_of(outcome, history, note)
+        }
+        groups.add(("concurrency", str(note.by).partition("/")[0]))
+        if note.kind == "special":
+            groups.add(("max_concurrency", str(note.by)))
+        if note.kind != "aside" and leased_at > limited.get(note.namespace, NEVER):
+            groups.add(("lane:default", ""))
+        for name, value in sorted(groups):
+            spans[name, value, note.namespace].append((note.t, end, note.run))
+    for (name, _, _), of_group in spans.items():
+        if name in most and (found := _find_too_many(of_group, most[name])):
+            history.violate(f"more run at once than a quota allows: {name}", found)
+
+
+def check_pauses(outcome: Outcome, history: History) -> None:
+    """Nothing starts under a quota that an operator has paused, or one of its tasks has told to back off."""
+    changed = [each.quota_id for each in history.requested("quota.delete", "quota.pause")]
+    closed = [
+        (
+            call.command.namespace,
+            call.command.quota_id,
+            "",
+            call.ended,
+            call.began + call.command.pause_ms / 1_000,
+        )
+        for call in history.called("quota.pause")
+        if call.is_ok and changed.count(call.command.quota_id) == 1
+    ]
+    for note in history.notes["backs_off"]:
+        for name in sorted(_quotas_of(outcome, history, note) & QUOTAS - {*changed}):
+            closed.append((note.namespace, name, note.tenant * (name == "kind:tenant"), note.t, note.until))
+    for note, leased_at, _ in _starts(outcome, history) if closed else ():
+        for namespace, name, tenant, since, until in closed:
+            is_its = namespace == note.namespace and name in _quotas_of(outcome, history, note)
+            if is_its and tenant in ("", note.tenant) and since < leased_at and note.t < until - 0.01:
+                history.violate(f"a task starts under a closed quota: {name}", (note, since, until), note.run)
 
 
 def check_rates(outcome: Outcome, history: History) -> None:
     """Within any window no more tasks start than a rate allows."""
     starts = defaultdict(list)
-    for note in history.notes["start"] if _is_exact(outcome) else ():
-        counts = note.kind == "rated" or (note.kind == "run_rated" and note.start == note.epoch == 1)
-        if (
-            counts
-            and not note.is_past
-            and (span := _lease_span(outcome, note)) is not None
-            and note.t <= span[1]
-        ):
-            starts[note.kind, note.namespace].append((span[0], note.t, note.run))
+    for note, leased_at, _ in _starts(outcome, history):
+        if note.kind == "rated" or (note.kind == "run_rated" and note.start == 1):
+            starts[note.kind, note.namespace].append((leased_at, note.t, note.run))
     for (kind, _), spans in starts.items():
         for began, _, _ in spans:
             inside = [
@@ -102,11 +151,14 @@ def check_budgets(outcome: Outcome, history: History) -> None:
         def reports(event: str, namespace: str = namespace) -> list[Any]:
             return [note for note in history.notes[event] if note.namespace == namespace]
 
-        spent = [note for note in reports("spent") if note.kind in tasks.PAID]
+        spent = [note for note in reports("spent") if _is_paid(outcome, note)]
         least = sum(note.tokens for note in spent)
         most = sum(note.tokens for note in reports("spending") if _may_be_paid(outcome, note.run))
         if not least <= budget.used.get("tokens", 0) <= most:
             history.violate("a budget counts wrongly", (least, budget.used, most))
+        for by, spenders in outcome.spenders[namespace].items():
+            if sum(each.used.get("tokens", 0) for each in spenders) != budget.used.get("tokens", 0):
+                history.violate(f"the usage by {by} has another sum than its budget", (spenders, budget.used))
         changes = [(at, command) for at, name, command in history.requests if name == "budget.change"]
         for note in reports("start") if outcome.is_clock_steady else ():
             if (
@@ -132,6 +184,10 @@ def check_hard_limits(outcome: Outcome, history: History) -> None:
                 is_later = (each.run, each.epoch) == (note.run, note.epoch) and note.t < each.t < until
                 if is_later and ": tell " not in each.name:
                     history.violate("a step begins past a hard limit", each.name, note.run)
+
+
+def _is_paid(outcome: Outcome, note: Any) -> bool:
+    return note.kind in tasks.PAID or any(each.info.kind in tasks.PAID for each in outcome.lineage(note.run))
 
 
 def _may_be_paid(outcome: Outcome, run: str) -> bool:

@@ -10,7 +10,7 @@ from typing import Any
 from flowfabric import Client
 from flowfabric.contract import limits
 from flowfabric.contract.attempt import AttemptList
-from flowfabric.contract.budget import BudgetList
+from flowfabric.contract.budget import BudgetList, BudgetListUsage
 from flowfabric.contract.errors import ExecutionNotFound
 from flowfabric.contract.execution import ExecutionList, ExecutionReadResult
 from flowfabric.contract.lease import LeaseHistory, LeasesClaimed
@@ -50,6 +50,8 @@ class Outcome:
         self.runs: dict[str, Run] = {}
         """Without those that retention has removed."""
         self.budgets: list[tuple[str, Any]] = []
+        self.spenders: dict[str, dict[str, Any]] = defaultdict(dict)
+        """The usage of each namespace's budget, in each way of listing it."""
         self.is_clock_steady = not history.had(*CLOCK_FAULTS)
         self.is_lease_time_exact = self.is_clock_steady and not has_own_clock
         self.has_all_writes = not history.had("failover")
@@ -164,4 +166,7 @@ async def read_outcome(cluster: Any, history: History) -> Outcome:
     for namespace in cluster.namespaces:
         budgets = (await backend.budget.list(BudgetList(namespace=namespace))).budgets
         outcome.budgets += [(namespace, each) for each in budgets]
+        for by in ("execution", "kind", "time") * len(budgets):
+            usage = BudgetListUsage(namespace=namespace, budget_id="tokens", by=by, most=limits.PAGE_MAX)
+            outcome.spenders[namespace][by] = (await backend.budget.list_usage(usage)).spent
     return outcome

@@ -17,7 +17,7 @@ from flowfabric import App, Context, PermanentError, SignalTimeout, StepFailed, 
 from flowfabric.contract.policies import StreamPolicy
 from flowfabric.deadlines import drop_error
 from tests.simulator.history import History
-from tests.simulator.loop import pause
+from tests.simulator.loop import now, pause
 
 Item = dict[str, Any]
 
@@ -384,7 +384,9 @@ class Interpreter:
 
     async def do_back_off(self, item: Item) -> None:
         if History.current.count(self.ctx.execution_id, item["name"]) == 1:
+            until = now() + item["seconds"]
             await _result(self.ctx.back_off(item["seconds"]))
+            self.note("backs_off", until=until)
         else:  # each start has to await the same, or a cancelled call frees its number at another moment
             await _result(self.ctx.progress(50))
 
