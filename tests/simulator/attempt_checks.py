@@ -9,13 +9,17 @@ from typing import Any
 
 from flowfabric.client.durations import milliseconds
 from flowfabric.contract.lease import NO_KIND, LeasesClaimed
+from tests.simulator.faults import FAULTS
 from tests.simulator.history import History
 from tests.simulator.outcome import NEVER, Outcome, Run
 from tests.simulator.tasks import OPTIONS
 
 TYPE_AFTER = {"ended_failure": "retry", "interrupted_reclaimed": "reclaim"}
+ENDS = ("released", "revoked", "expired")
 CLOCKS_APART_MS = 500
-"""A worker reports a timeout by its estimate of the store's time."""
+"""A worker times tries and timeouts by its estimate of the store's time."""
+BLURRING = [name for name in FAULTS if name.startswith(("slow", "lossy", "busy", "freeze", "cut", "wrong"))]
+"""Faults that delay answers, and with them that estimate."""
 
 
 def _runs(outcome: Outcome, history: History) -> Iterator[tuple[str, Run, dict[str, Any], list[Any]]]:
@@ -104,6 +108,31 @@ def check_deadlines(outcome: Outcome, history: History) -> None:
                 history.violate("a run expires early", (run.result, deadline), run_id)
             if run.state == "completed" and run.info.completed_at_ms > deadline:
                 history.violate("a run completes after its deadline", (run.info, deadline), run_id)
+
+
+def check_tries(outcome: Outcome, history: History) -> None:
+    """The next try of a step waits for its backoff, also over a suspension."""
+    attempts = {(note.run, note.epoch): (note.attempt, note.life) for note in history.notes["start"]}
+    for failed in history.notes["try_fails"] if outcome.is_clock_steady else ():
+        if failed.backoff and outcome.is_one_story(failed.run) and not history.had(*BLURRING):
+            for note in history.notes["begin"]:
+                is_next = (note.run, note.name) == (failed.run, failed.name) and note.t > failed.t
+                is_early = is_next and note.t < failed.t + failed.backoff - CLOCKS_APART_MS / 1_000
+                if is_early and attempts[note.run, note.epoch] == attempts[failed.run, failed.epoch]:
+                    history.violate("a step is tried again early", (failed, note), note.run)
+
+
+def check_stopping(outcome: Outcome, history: History) -> None:
+    """While all is well, an async task hears at once that its lease has ended, and begins no step after that."""
+    for note in history.notes["begin"] if outcome.is_clock_steady else ():
+        run = outcome.runs.get(note.run)
+        if run is None or run.info.kind.endswith("threaded") or history.had(*FAULTS, since=note.t - 30):
+            continue
+        ends = (
+            each for each in run.lease_events if each.lease_epoch == note.epoch and each.name.value in ENDS
+        )
+        if (end := next(ends, None)) is not None and outcome.seconds(end.at_ms) < note.t - 0.1:
+            history.violate("a step begins after its lease has ended", (note, end), note.run)
 
 
 def check_claims(outcome: Outcome, history: History) -> None:

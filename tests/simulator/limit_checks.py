@@ -68,8 +68,10 @@ def check_max_running(outcome: Outcome, history: History) -> None:
     """No more tasks run at once under live leases than a quota or a worker allows."""
     most = {f"kind:{kind}": count for kind, count in tasks.MAX_RUNNING.items()}
     most |= {"gate": most.pop("kind:gated"), "concurrency": CONCURRENCY, "max_concurrency": 2}
-    for command in history.requested("quota.change", "quota.create"):
-        most[command.quota_id] = max(most.get(command.quota_id, 0), command.max_running or 0)
+    restored_at = history.notes["restoring"][0].t
+    for at, name, command in history.requests:
+        if name in ("quota.change", "quota.create") and at < restored_at:
+            most[command.quota_id] = max(most.get(command.quota_id, 0), command.max_running or 0)
     for command in history.requested("quota.delete"):
         most.pop(command.quota_id, None)
     limited = {
@@ -85,7 +87,7 @@ def check_max_running(outcome: Outcome, history: History) -> None:
         groups.add(("concurrency", str(note.by).partition("/")[0]))
         if note.kind == "special":
             groups.add(("max_concurrency", str(note.by)))
-        if note.kind != "aside" and leased_at > limited.get(note.namespace, NEVER):
+        if note.kind != "aside" and limited.get(note.namespace, NEVER) < leased_at < note.t < restored_at:
             groups.add(("lane:default", ""))
         for name, value in sorted(groups):
             spans[name, value, note.namespace].append((note.t, end, note.run))

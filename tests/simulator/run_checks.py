@@ -168,6 +168,19 @@ def check_values(outcome: Outcome, history: History) -> None:
             history.violate(f"a value changes: {note.name.rstrip('m0123456789.')}", (was, note), note.run)
 
 
+def check_details(outcome: Outcome, history: History) -> None:
+    """A failure or an answer has the same fields at each start of an attempt."""
+    first: dict[tuple[str, str, int, int], Any] = {}
+    delayed = {note.run for note in history.notes["delays"]}
+    for note in history.notes["sees"]:
+        was = first.setdefault((note.run, note.name, note.life, note.attempt), note)
+        is_judged = outcome.is_one_story(note.run) and note.run not in delayed
+        if was.whole != note.whole and is_judged and not _has_rerun_below(outcome, note.run):
+            history.violate(
+                f"details change: {note.name.rstrip('m0123456789.')}", (was.whole, note.whole), note.run
+            )
+
+
 def _has_rerun_below(outcome: Outcome, run: str) -> bool:
     rerun = (each for each in outcome.runs if outcome.was_rerun(each))
     return any(above.info.execution_id == run for each in rerun for above in outcome.lineage(each))

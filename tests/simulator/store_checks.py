@@ -9,7 +9,12 @@ from typing import Any
 
 from flowfabric.contract import limits
 from flowfabric.contract.budget import BudgetList
-from flowfabric.contract.execution import ExecutionCount, ExecutionReadContext, ExecutionReadResult
+from flowfabric.contract.execution import (
+    ExecutionCount,
+    ExecutionHistory,
+    ExecutionReadContext,
+    ExecutionReadResult,
+)
 from flowfabric.contract.flow import FlowList
 from flowfabric.contract.quota import QuotaList
 from flowfabric.contract.relations import FLOW_LANE
@@ -36,6 +41,7 @@ async def check_store(cluster: Any, history: History) -> None:
     if not history.violations:
         await _check_limits_are_free(cluster, history)
     await _check_lists(cluster.backend, history)
+    await _check_overviews(cluster.backend, history)
     await _fsck(cluster.backend, history)
 
 
@@ -72,6 +78,18 @@ async def _check_lists(backend: Any, history: History) -> None:
     )
     if +counted != live and not history.violations:
         history.violate("counts and lists differ", (counted, live))
+
+
+async def _check_overviews(backend: Any, history: History) -> None:
+    """The charts count each ended run of a task once."""
+    listed = await list_runs(backend, lanes=(None,))
+    from_ms = min((info.created_at_ms for info in listed), default=0)
+    over_time = await backend.execution.history(ExecutionHistory(from_ms=from_ms))
+    if listed == await list_runs(backend, lanes=(None,)):
+        states = Counter(info.public_state.value for info in listed if info.lane != FLOW_LANE)
+        found = sum(over_time.completed), sum(over_time.failed)
+        if found != (states["completed"], states["failed"] + states["expired"]):
+            history.violate("overviews and lists differ", (found, states))
 
 
 async def _fsck(backend: Any, history: History) -> None:

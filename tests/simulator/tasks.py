@@ -103,6 +103,7 @@ async def effect(run: str, item: Item, epoch: int, names: list[str]) -> str:
         history.note("keyed", run, name=name, epoch=epoch, key=item["key"], life=item["life"])
     await pause(item["seconds"])
     if number <= item.get("failures", 0):
+        history.note("try_fails", run, name=name, epoch=epoch, backoff=item.get("backoff"))
         raise ConnectionError("no answer")
     history.note("did", run, name=name, epoch=epoch, may_be_cut="may_be_cut" in item or item.get("timeout"))
     return f"{name}#{number}"
@@ -182,6 +183,17 @@ class Interpreter:
             self.note("got", name=item["name"], value=value, is_in_step=self.ctx.is_in_step)
         return value
 
+    def _see(self, item: Item, whole: Any, value: Any) -> Any:
+        """Note all that the task can read of a failure or an answer, and return the item's value."""
+        if "may_be_cut" not in item and not self.ctx.is_in_step:
+            fields = (
+                sorted({**vars(whole), "text": str(whole)}.items())
+                if isinstance(whole, StepFailed)
+                else whole
+            )
+            self.note("sees", name=item["name"], whole=repr(fields))
+        return value
+
     def _start(self, item: Item) -> asyncio.Task[Any]:
         """Start a branch whose error may go unread."""
         branch = asyncio.create_task(self.do(item))
@@ -208,10 +220,10 @@ class Interpreter:
         try:
             function = blocking_effect if is_blocking else effect
             value = await _result(steps.step(names[0], function, *arguments, **renamed))
-        except StepFailed:
+        except StepFailed as failed:
             if not item.get("catch"):
                 raise
-            return "failed"
+            return self._see(item, failed, "failed")
         if item.get("undo") == "after":
             await self._promise_undo(item)
         return value
@@ -415,13 +427,14 @@ class Interpreter:
             self.note("waits", name=item["name"], timeout=item.get("timeout"))
         try:
             if "signers" not in item:
-                return (await _result(wait())).value
+                signal = await _result(wait())
+                return self._see(item, signal, signal.value)
             signers = distinct(item["signers"], **self._links(item))
             verdict = await _result(wait(about={"cents": 5}, signers=signers))
         except SignalTimeout:
             return "late"
         self.note("verdict", approved=verdict.approved, signers=set(verdict.sources), needed=item["signers"])
-        return [verdict.approved, sorted(verdict.sources)]
+        return self._see(item, verdict, [verdict.approved, sorted(verdict.sources)])
 
     def _links(self, item: Item) -> dict[str, Any]:
         """Return the options of an approval that sends links to people. Sending is a step that takes a second."""
@@ -482,10 +495,10 @@ class Interpreter:
                     return run if self.is_plain else run.id
                 case _:
                     return await _result(ctx.call(task, plan=plans[0]))
-        except StepFailed:
+        except StepFailed as failed:
             if not item["catch"]:
                 raise
-            return "failed"
+            return self._see(item, failed, "failed")
 
     async def do_stream(self, item: Item) -> None:
         for number in range(item["count"]):
