@@ -45,6 +45,14 @@ async def complain(ctx: Context, cents: list[int]) -> list[str]:
     return [await ctx.call(refund, cents=cents[0]), *await ctx.map(refund, cents[1:])]
 
 
+@app.task
+async def escalate(ctx: Context) -> bool:
+    """Ask one person after the other; the first is not waited for."""
+    await ctx.first("in time", answer=ctx.wait_for_signal("clerk", about=0), at_once=ctx.sleep("now", "1ms"))
+    await ctx.wait_for_signal("lead", about=1)
+    return (await ctx.wait_for_signal("board", about=2)).approved
+
+
 class Tasks(ClientExtension):
     """A client that knows tasks: it asks until the end, and its user says yes, or whatever `action` is."""
 
@@ -168,6 +176,17 @@ async def test_the_user_is_asked_what_called_tasks_ask(ff: Embedded) -> None:
         result = await client.call_tool("complain", {"cents": [1, 2, 3]})
     assert result.content[0].text == '["1 EUR refunded","2 EUR refunded","3 EUR refunded"]'
     assert sorted(tasks.asked) == [f"Approve 'review'? {{\"cents\":{cents}}}" for cents in (1, 2, 3)]
+
+
+async def test_only_the_awaited_question_is_asked(ff: Embedded) -> None:
+    """Neither one that is answered nor one that the task has given up comes again; `approve` needs no key either."""
+    async with connected(ff, Tasks()) as client:
+        task = await begin(client, "escalate")
+        for key, about in (("lead", 1), ("board", 2)):
+            asked = (await until(client, task, f"Approve '{key}'")).input_requests
+            assert [each["params"]["message"] for each in asked.values()] == [f"Approve '{key}'? {about}"]
+            assert await ff.client.run(task.task_id).approve(by="anna")
+        await until(client, task, "completed")
 
 
 async def test_a_dismissed_question_is_not_asked_again(ff: Embedded) -> None:

@@ -85,7 +85,7 @@ def check_retry_counts(outcome: Outcome, history: History) -> None:
 def check_timeouts(outcome: Outcome, history: History) -> None:
     """Each start has its task's whole `timeout`, and only that."""
     for run_id, run, options, starts in _runs(outcome, history) if outcome.is_clock_steady else ():
-        acquired = [each for each in run.lease_events if each.name.value == "acquired"]
+        acquired = [each for each in run.lease_events if each.name.value in ("acquired", "reclaimed")]
         timeout_ms = _ms(options, "timeout")
         ends = {each.lease_epoch: timeout_ms and each.at_ms + timeout_ms for each in acquired}
         for note in starts:

@@ -30,7 +30,7 @@ from flowfabric.contract.payloads import Payload
 from flowfabric.contract.relations import FLOW_LANE, called_by
 from flowfabric.contract.states import BlockingReason, FailureClass, PublicState
 from flowfabric.contract.step import Journal, StepInfo, StepList
-from flowfabric.contract.suspension import WaitpointInfo
+from flowfabric.contract.suspension import WaitpointInfo, WaitpointList
 
 if TYPE_CHECKING:
     from flowfabric.client.facade import Client
@@ -316,7 +316,10 @@ async def _with_steps(
     says_all = snapshot.waiting is not None and snapshot.waiting.reason in ("waiting_children", "delayed")
     if is_suspended and not says_all:
         found = [fact for fact in facts if fact[0] not in ("waits", "what helps")]
-        beside = _waits(snapshot, journal)
+        page = await client.stores.suspension.list_waitpoints(
+            WaitpointList(execution_id=snapshot.execution_id)
+        )
+        beside = _waits(snapshot, journal, page.awaited)
     early = [each for each in journal.waitpoints if each.is_early]
     if early:
         beside.append(("told early", ", ".join(f"{each.key} ({each.signals:,})" for each in early)))
@@ -327,7 +330,9 @@ async def _with_steps(
     return [*found[:after], *beside, *found[after:]]
 
 
-def _waits(snapshot: ExecutionSnapshot, journal: Journal) -> list[tuple[str, str]]:
+def _waits(
+    snapshot: ExecutionSnapshot, journal: Journal, awaited: tuple[str, ...] | None
+) -> list[tuple[str, str]]:
     now_ms = time.time_ns() // 1_000_000
     over = {step.name for step in journal.steps}
     open_ones = [
@@ -335,6 +340,7 @@ def _waits(snapshot: ExecutionSnapshot, journal: Journal) -> list[tuple[str, str
         for each in journal.waitpoints
         if not each.is_early
         and each.key not in over
+        and (not awaited or each.key in awaited)
         and (each.expires_at_ms is None or each.expires_at_ms > now_ms)
     ]
     name = short(snapshot.execution_id)

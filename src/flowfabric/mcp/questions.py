@@ -66,6 +66,7 @@ class Questions:
                 Question(run_id, each, answered)
                 for each in page.waitpoints
                 if each.digest
+                and (page.awaited is None or each.key in page.awaited)
                 and each.waitpoint_id not in answered
                 and each.waitpoint_id not in self._answered
             ]

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import pytest
+
 from flowfabric.contract.budget import BudgetCreated, BudgetExists
 from flowfabric.contract.errors import InvalidInput
 from flowfabric.contract.states import FailureClass, PublicState
@@ -164,3 +166,22 @@ async def test_a_lane_and_a_namespace_have_budgets(world: World) -> None:
     await world.budget.change(budget_id="lane:narrow", hard={"tokens": 20})
     (last,) = await world.claim(lanes=("narrow", "wide"))
     assert {first.execution_id, last.execution_id} == set(narrow)
+
+
+@pytest.mark.parametrize("left", [0, 3])
+async def test_a_run_asks_again_in_a_later_period(world: World, left: int) -> None:
+    """Its former approval does not answer the new question, whether that has the same numbers or others."""
+    await world.budget.create(budget_id="b", hard={"tokens": 10}, on_hard_limit="ask")
+    await world.publish(spending(6))
+    created = await world.create()
+    for used in (10, 10 - left):
+        lease = await world.claim_one()
+        await world.budget.spend(lease, usage={"tokens": used})
+        await world.lease.release(lease)
+        assert await world.claim() == ()
+        assert await world.state(created) is PublicState.SUSPENDED
+        (question,) = (await world.suspension.list_waitpoints(created)).waitpoints
+        await world.budget.reset(budget_id="b")
+        await world.signal.decide(created, waitpoint_id=question.waitpoint_id, name="approved")
+        assert (await world.suspension.list_waitpoints(created)).waitpoints == ()
+    await world.claim_one()

@@ -17,8 +17,8 @@ from flowfabric.contract.limit import Held, HeldBy
 from flowfabric.contract.limit_words import describe_hold
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.states import FailureClass
+from flowfabric.contract.step import StepList
 from flowfabric.contract.suspension import (
-    BUDGET_QUESTION,
     REJECTION_FAILS,
     Suspend,
     SuspensionReason,
@@ -72,9 +72,12 @@ async def _fail(decided: Decider, lease: Lease, held: Held) -> None:
 
 async def _ask(decided: Decider, lease: Lease, held: Held) -> None:
     """Suspend a run until a person has raised the limit and approved."""
-    key = f"{BUDGET_QUESTION}{held.name}: {held.maximum} {held.dimension}"
+    key = f"budget {held.name}: {held.maximum} {held.dimension}"
     store = decided.stores["suspension"]
     about = Payload(msgspec.json.encode(f"{describe_hold(held)}. Raise the limit, then approve."))
+    journal = await decided.stores["step"].list(StepList(execution_id=lease.execution_id, payloads=False))
+    if any(each.key == key for each in journal.waitpoints):  # it has asked in an earlier period
+        key += f" ({lease.lease_epoch})"
     await store.create_waitpoint(
         WaitpointCreate(execution_id=lease.execution_id, fence=lease.fence, key=key, about=about)
     )
