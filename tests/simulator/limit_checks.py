@@ -10,6 +10,7 @@ from flowfabric.backends.composed.limits.implied import FRESH_FOR_S
 from tests.simulator import tasks
 from tests.simulator.cluster import CONCURRENCY
 from tests.simulator.history import History
+from tests.simulator.lateness import DELAYING_FAULTS
 from tests.simulator.outcome import NEVER, Outcome
 
 LEASES_IN_VAIN_MAX = 100
@@ -77,10 +78,15 @@ def check_max_running(outcome: Outcome, history: History) -> None:
     limited = {
         call.command.namespace: call.ended + FRESH_FOR_S
         for call in reversed([*history.called("quota.create")])
-        if call.is_ok and call.command.quota_id == "lane:default"
+        if call.is_ok
+        and call.command.quota_id == "lane:default"
+        and not history.had(*DELAYING_FAULTS, since=call.ended)
     }
     spans = defaultdict(list)
+    marked = {note.instance.partition(":")[0] for note in history.notes["marks_dead"]}
     for note, leased_at, end in _starts(outcome, history):
+        if str(note.by).partition("/")[0] in marked:  # an operator has declared its shares free
+            continue
         groups = {
             (name, note.tenant * (name == "kind:tenant")) for name in _quotas_of(outcome, history, note)
         }
@@ -124,7 +130,7 @@ def check_rates(outcome: Outcome, history: History) -> None:
     """Within any window no more tasks start than a rate allows."""
     starts = defaultdict(list)
     for note, leased_at, _ in _starts(outcome, history):
-        if note.kind == "rated" or (note.kind == "run_rated" and note.start == 1):
+        if note.kind == "rated" or (note.kind == "run_rated" and note.start == 1 and note.attempt == 0):
             starts[note.kind, note.namespace].append((leased_at, note.t, note.run))
     for (kind, _), spans in starts.items():
         for began, _, _ in spans:

@@ -164,6 +164,11 @@ def check_values(outcome: Outcome, history: History) -> None:
             is_open = is_open or not _has_gone_on(history, was)
         if was.value != note.value and "call" in str(was.value):  # a result that is not kept is read again
             is_open = is_open or _has_rerun_below(outcome, note.run)
+        if was.value != note.value and was.attempt != note.attempt and history.counts[note.run, "note fails"]:
+            # A branch that failed outside of steps takes its numbered names later, or not at all.
+            is_open = is_open or any(
+                each.run == note.run and "turn" in each.names[0] for each in history.notes["begin"]
+            )
         if was.value != note.value and not is_open and outcome.is_one_story(note.run):
             history.violate(f"a value changes: {note.name.rstrip('m0123456789.')}", (was, note), note.run)
 
