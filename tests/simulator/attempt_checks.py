@@ -114,13 +114,10 @@ def check_tries(outcome: Outcome, history: History) -> None:
     """The next try of a step waits for its backoff, also over a suspension."""
     attempts = {(note.run, note.epoch): (note.attempt, note.life) for note in history.notes["start"]}
     delayed = {note.run for note in history.notes["delays"]}  # a failure beside `ctx.delay` is not stored
-    for failed in history.notes["try_fails"] if outcome.is_clock_steady else ():
-        if (
-            failed.backoff
-            and failed.run not in delayed
-            and outcome.is_one_story(failed.run)
-            and not history.had(*BLURRING)
-        ):
+    for failed in (
+        history.notes["try_fails"] if outcome.is_clock_steady and not history.had(*BLURRING) else ()
+    ):
+        if failed.backoff and failed.run not in delayed and outcome.is_one_story(failed.run):
             for note in history.notes["begin"]:
                 is_next = (note.run, note.name) == (failed.run, failed.name) and note.t > failed.t
                 is_early = is_next and note.t < failed.t + failed.backoff - CLOCKS_APART_MS / 1_000

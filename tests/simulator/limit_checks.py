@@ -83,10 +83,7 @@ def check_max_running(outcome: Outcome, history: History) -> None:
         and not history.had(*DELAYING_FAULTS, since=call.ended)
     }
     spans = defaultdict(list)
-    marked = {note.instance.partition(":")[0] for note in history.notes["marks_dead"]}
     for note, leased_at, end in _starts(outcome, history):
-        if str(note.by).partition("/")[0] in marked:  # an operator has declared its shares free
-            continue
         groups = {
             (name, note.tenant * (name == "kind:tenant")) for name in _quotas_of(outcome, history, note)
         }

@@ -382,9 +382,13 @@ def release_called(book: Book, execution_ids: Iterable[ExecutionId]) -> None:
             release(book, Release(execution_id))
 
 
-def release_worker(book: Book, worker_instance: str) -> None:
-    """Take back the shares of a dead worker's runs."""
-    own = [holder for holder in book.holders() if holder.worker_instance == worker_instance]
+def release_worker(book: Book, worker_instance: str, dead_at_ms: int) -> None:
+    """Take back the shares of a dead worker's runs. One that lives after all keeps those of its later leases."""
+    own = [
+        holder
+        for holder in book.holders()
+        if holder.worker_instance == worker_instance and holder.since_ms <= dead_at_ms
+    ]
     release(book, *(Release(holder.execution_id, holder.lease_epoch) for holder in own))
 
 
