@@ -20,6 +20,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import close_old_connections
 from django.utils.module_loading import module_has_submodule
 
+from flowfabric.contract.states import FailureClass
 from flowfabric.django.backend import Backend, result_of
 from flowfabric.django.interface import (
     Task,
@@ -31,7 +32,8 @@ from flowfabric.django.interface import (
     task_finished,
     task_started,
 )
-from flowfabric.worker import App, Context, PermanentError, SyncContext
+from flowfabric.worker import App, Context, SyncContext
+from flowfabric.worker.errors import HandlerError
 
 Arguments = tuple[Any, ...]
 Keywords = Mapping[str, Any]
@@ -74,7 +76,7 @@ def _runner(task: Task) -> Callable[..., Any]:
         except Exception as error:
             attempt.end(error)
             raise
-        attempt.end(None)
+        attempt.end(None, value)
         return value
 
     async def run_async(ctx: Context, args: Arguments = (), kwargs: Keywords = NO_KEYWORDS) -> Any:
@@ -85,7 +87,7 @@ def _runner(task: Task) -> Callable[..., Any]:
         except Exception as error:
             await sync_to_async(attempt.end)(error)
             raise
-        await sync_to_async(attempt.end)(None)
+        await sync_to_async(attempt.end)(None, value)
         return value
 
     return run_async if iscoroutinefunction(task.func) else run
@@ -117,18 +119,19 @@ class _Attempt:
         takes_context = self._result.task.takes_context
         return (TaskContext(task_result=self._result), *self._args) if takes_context else self._args
 
-    def end(self, error: Exception | None) -> None:
+    def end(self, error: Exception | None, value: object = None) -> None:
         """Say that it has finished, unless another attempt follows."""
         close_old_connections()
         if error is None:
-            self._set(status=TaskResultStatus.SUCCESSFUL, finished_at=datetime.now(UTC))
+            self._set(status=TaskResultStatus.SUCCESSFUL, finished_at=datetime.now(UTC), _return_value=value)
         else:
             kind = type(error)
             path = f"{kind.__module__}.{kind.__qualname__}"
             self._result.errors.append(
                 TaskError(exception_class_path=path, traceback="".join(format_exception(error)))
             )
-            if self._ctx.retry_count < self._ctx.max_retries and not isinstance(error, PermanentError):
+            is_final = isinstance(error, HandlerError) and error.failure_class is FailureClass.PERMANENT
+            if self._ctx.retry_count < self._ctx.max_retries and not is_final:
                 return
             self._set(status=TaskResultStatus.FAILED, finished_at=datetime.now(UTC))
         self._tell(task_finished)

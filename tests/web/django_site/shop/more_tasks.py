@@ -2,7 +2,7 @@
 
 import flowfabric
 from flowfabric.django import task
-from flowfabric.django.interface import TaskContext, task as own_task
+from flowfabric.django.interface import TaskContext, task as own_task, task_finished
 
 
 @task(retries=1, backoff="1ms", queue_name="mail")
@@ -28,3 +28,10 @@ def greet() -> None:
 def double(number: int) -> int:
     """Return twice as much."""
     return 2 * number
+
+
+@task_finished.connect
+def look_at_result(task_result, **_) -> None:
+    """Fail a task whose receivers do not get its result."""
+    if task_result.task.name == "sees":
+        assert task_result.return_value == [1, True, 8]
