@@ -53,8 +53,13 @@ class Questions:
         self._answered: deque[str] = deque(maxlen=REMEMBERED_MAX)
         """Of runs whose tags this client may not set."""
 
-    async def of(self, execution_id: ExecutionId, tags: dict[str, str]) -> list[Question]:
-        """Return what a suspended run waits for people to approve, itself and by the runs that it has called."""
+    async def of(
+        self, execution_id: ExecutionId, tags: dict[str, str], *, only_awaited: bool
+    ) -> list[Question]:
+        """Return the approvals of a run, and of the runs that it has called.
+
+        An answer may come while its run works for a moment, and awaits nothing.
+        """
         found: list[Question] = []
         waiting, seen = deque([(execution_id, tags, False)]), 0
         while waiting and seen < RUNS_MAX:
@@ -66,7 +71,7 @@ class Questions:
                 Question(run_id, each, answered)
                 for each in page.waitpoints
                 if each.digest
-                and (page.awaited is None or each.key in page.awaited)
+                and (not only_awaited or page.awaited is None or each.key in page.awaited)
                 and each.waitpoint_id not in answered
                 and each.waitpoint_id not in self._answered
             ]

@@ -188,7 +188,11 @@ class Runs(Extension):
 
     async def _update(self, ctx: Context, params: Answers) -> Done:
         seen = await self._read_snapshot(self._run(ctx, params))
-        asked = await self._questions.of(seen.execution_id, seen.tags) if params.input_responses else ()
+        asked = (
+            await self._questions.of(seen.execution_id, seen.tags, only_awaited=False)
+            if params.input_responses
+            else ()
+        )
         for question in asked:  # what is not among them was answered before
             answer = params.input_responses.get(question.waitpoint.waitpoint_id)
             if answer is not None:
@@ -254,7 +258,7 @@ class Runs(Extension):
             case PublicState.CANCELLED:
                 task.status = "cancelled"
             case PublicState.SUSPENDED if _can_ask(ctx):
-                asked = await self._questions.of(seen.execution_id, seen.tags)
+                asked = await self._questions.of(seen.execution_id, seen.tags, only_awaited=True)
                 if asked:
                     task.status = "input_required"
                     task.input_requests = {
