@@ -16,6 +16,7 @@ from flowfabric.contract.execution import ExecutionList, ExecutionReadResult
 from flowfabric.contract.lease import LeaseHistory, LeasesClaimed
 from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG
 from flowfabric.contract.states import TERMINAL_STATES
+from flowfabric.contract.stream import ATTEMPT_STARTED
 from flowfabric.payloads.settings import with_codec
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS
@@ -32,6 +33,8 @@ class Run:
     lease_events: list[Any]
     frames: list[Any]
     """Of all attempts, if it has streamed."""
+    shown: list[Any]
+    """The frames that count in the end, as a page shows them."""
     lines: list[Any]
     """Likewise."""
 
@@ -142,6 +145,13 @@ async def _frames(backend: Any, run: str) -> list[Any]:
     return [frame async for frame in Client(backend).run(run).stream(follow=False)]
 
 
+async def _shown(backend: Any, run: str) -> list[Any]:
+    reader = Client(backend).run(run)
+    last = [frame async for frame in reader.stream(follow=False, markers=True)][-1:]
+    kept = [each for frame in last for each in await reader.kept_frames(frame)]
+    return kept + [frame for frame in last if frame.frame_type != ATTEMPT_STARTED]
+
+
 async def _lines(backend: Any, run: str) -> list[Any]:
     return [line async for line in Client(backend).run(run).log(follow=False, called=False)]
 
@@ -159,6 +169,7 @@ async def read_outcome(cluster: Any, history: History) -> Outcome:
                 await _all(backend.attempt.list, AttemptList, "attempts", **run),
                 (await backend.lease.history(LeaseHistory(**run, limit=1_000))).events,
                 await _frames(backend, info.execution_id) if info.execution_id in streamed else [],
+                await _shown(backend, info.execution_id) if info.execution_id in streamed else [],
                 await _lines(backend, info.execution_id) if info.execution_id in logged else [],
             )
         except ExecutionNotFound:

@@ -239,6 +239,26 @@ def check_output(outcome: Outcome, history: History) -> None:
                 )
 
 
+def check_shown_output(outcome: Outcome, history: History) -> None:
+    """A page that follows a successful run ends with the output of each finished part once, over all attempts."""
+    by_operator = {each.execution_id for each in history.requested("execution.complete") if not each.fence}
+    anew = {note.run for note in history.notes["start"] if note.life}
+    for run_id, run in outcome.runs.items():
+        is_whole = (
+            run.state == "completed" and run.info.kind != "trimmed" and run_id not in by_operator | anew
+        )
+        if is_whole and run.frames and outcome.is_one_story(run_id):
+            # A step that a time limit has cut off writes again as the same try.
+            own = [note for note in history.notes["streamed"] if note.run == run_id and not note.may_be_cut]
+            got = {note.name for note in history.notes["got"] if note.run == run_id}
+            wanted = {tuple(note.value) for note in own if note.value[0] in got}
+            shown = Counter(tuple(each.value) for each in run.shown if tuple(each.value) in wanted)
+            if twice := [value for value, count in shown.items() if count > 1]:
+                history.violate("a page shows output twice", twice, run_id)
+            if lost := sorted(wanted - shown.keys()):
+                history.violate("a page lacks output", lost, run_id)
+
+
 def check_errors(outcome: Outcome, history: History) -> None:
     """A task gets no error that it has not caused, but for the loss of its lease. No run fails for another reason."""
     for note in history.notes["raises"]:

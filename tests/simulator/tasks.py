@@ -103,7 +103,9 @@ async def effect(run: str, item: Item, epoch: int, names: list[str]) -> str:
         history.note("keyed", run, name=name, epoch=epoch, key=item["key"], life=item["life"])
     await pause(item["seconds"])
     if number <= item.get("failures", 0):
-        history.note("try_fails", run, name=name, epoch=epoch, backoff=item.get("backoff"))
+        history.note(
+            "try_fails", run, name=name, epoch=epoch, backoff="may_be_cut" not in item and item.get("backoff")
+        )
         raise ConnectionError("no answer")
     history.note("did", run, name=name, epoch=epoch, may_be_cut="may_be_cut" in item or item.get("timeout"))
     return f"{name}#{number}"
@@ -503,7 +505,7 @@ class Interpreter:
     async def do_stream(self, item: Item) -> None:
         for number in range(item["count"]):
             await _result(self.ctx.stream([item["name"], number]))
-            self.note("streamed", value=[item["name"], number])
+            self.note("streamed", value=[item["name"], number], may_be_cut="may_be_cut" in item)
         if item["flush"]:
             await _result(self.ctx.flush())
 
