@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import random
 import traceback
 from collections import defaultdict
@@ -33,7 +32,7 @@ from flowfabric.contract.versions import VersionRetire
 from flowfabric.payloads.settings import with_codec
 from flowfabric.worker.history import read_history
 from flowfabric.worker.journal import read_members
-from tests.simulator import tasks
+from tests.simulator import reviewing, tasks
 from tests.simulator.cluster import Cluster
 from tests.simulator.history import History
 from tests.simulator.loop import Loop, Process, now, pause
@@ -94,7 +93,16 @@ class Clients:
     async def _call_back(self, note: Any) -> None:
         await pause(note.seconds)
         value, began = f"message {History.current.count('', 'message')}", now()
-        signal = functools.partial(self.of[note.namespace].signal, note.token, value, idempotency_key=value)
+        client, is_batch = self.of[note.namespace], History.current.count("", "callback") % 2
+
+        async def signal() -> Any:
+            if not is_batch:
+                return await client.signal(note.token, value, idempotency_key=value)
+            (answer,) = await client.signal_many({note.token: value}, idempotency_key=value)
+            if isinstance(answer, Exception):
+                raise answer
+            return answer
+
         if await persist(signal) is not None:
             History.current.note("signalled", note.run, name=note.name, value=value, began=began, key=value)
 
@@ -342,7 +350,7 @@ class NamespaceOperator:
 
     def __init__(self, client: Client, namespace: Any) -> None:
         self.schedules, self.stores, self.namespace = client.schedules, client.stores, namespace
-        self.quotas, self.changes = client.quotas, client.changes
+        self.client, self.quotas, self.changes = client, client.quotas, client.changes
 
     async def _set_queue(self, state: LaneState) -> None:
         await self.stores.lane.set_state(LaneSetState(lane="default", state=state))
@@ -372,6 +380,13 @@ class NamespaceOperator:
         History.current.note(
             "watched", "", namespace=self.namespace, began=began, changes=seen, is_whole=is_whole
         )
+
+    async def review(self, chance: random.Random, _: Any) -> None:
+        """Decide open approvals for a while, those of budgets too."""
+        for _ in range(12):
+            for wait, waitpoint in await try_once(reviewing.list_questions(self.client)) or ():
+                await try_once(reviewing.decide(self.client, wait, waitpoint, chance))
+            await pause(chance.choice([0.001, 1, 3]))
 
     async def pause_queue(self, *_: Any) -> None:
         await self._set_queue(LaneState.PAUSED)

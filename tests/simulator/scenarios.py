@@ -36,6 +36,7 @@ FREQUENT = {
     "resume_queue": 2,
     "await_result": 3,
     "watch": 3,
+    "review": 4,
     "save_history": 5,
 }
 EXPOSED = {"deploy": [*RENAMED], "canary": ["careful", *RENAMED], "lossy_network": ["paid"]}
@@ -88,6 +89,8 @@ def draw(seed: str) -> list[Event]:
         (0.15, {"large_from": chance.choice([8, 100])}),
     ]
     events += [{"act": "set_up", **setup} for share, setup in setups if chance.random() < share]
+    if any(each.get("on_hard_limit") == "ask" for each in events):
+        events.append(_on_namespace(chance, ["review"], "default"))
     for setup, (fault, within_s) in FAULT_OF_SETUP.items():
         if any(setup in each for each in events):
             event = {"act": "fault", "fault": fault, "t": chance.randrange(within_s), "x": 0}

@@ -19,9 +19,9 @@ from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS
 from tests.simulator.loop import now
 from tests.simulator.outcome import NEVER, Outcome
+from tests.simulator.reviewing import QUESTION
 from tests.simulator.tasks import RENAMED
 
-QUESTION = ": new or renamed"
 STEP_MAX_S = 10
 HARMLESS_FAULTS = ("lost_wakeups", "wrong_worker_clock", "new_key")
 UNPINNING_FAULTS = (
@@ -39,6 +39,7 @@ STEP_ERRORS = {
     "TaskCancelled",
 }
 CATEGORIES = {
+    "rejected",
     "handler_error",
     "permanent_error",
     "member_failed",
