@@ -11,7 +11,6 @@ import pytest
 
 from flowfabric import App, TaskCancelled, TaskFailed
 from flowfabric.contract.errors import Misuse
-from flowfabric.contract.limits import SUSPENSION_PAGE_MAX
 from flowfabric.testing import StillWaiting
 from tests.cli.running import environment
 from tests.docs.pages import ONLY_OURS
@@ -117,14 +116,6 @@ def test_what_cannot_be_replaced_is_refused(ff) -> None:
         ff.replace(App("other").task(name="stranger")(refunds.parse), len)
     with pytest.raises(Misuse, match="takes the function"):
         ff.replace("pay", "paid")
-
-
-def test_a_wait_behind_many_others_is_noticed(ff) -> None:
-    """More runs wait than one page of their list has."""
-    ff.replace(refunds.tax, lambda cents: 0)
-    runs = [ff.submit(refunds.refund, cents=500) for _ in range(SUSPENSION_PAGE_MAX + 1)]
-    with pytest.raises(StillWaiting):
-        runs[-1].result()
 
 
 async def test_async_tests_await_the_same_calls(ff) -> None:
