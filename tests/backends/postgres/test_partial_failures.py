@@ -154,7 +154,7 @@ async def test_a_worker_of_which_a_part_is_dead(
         await create(store)
     assert len(await claim(store, max_tasks=2)) == 2
     monkeypatch.setattr(worker, "_DEAD_BATCH", 1)
-    robbed = Robbed(store, "rows", monkeypatch, nth=1)
+    robbed = Robbed(store, "rows", monkeypatch, nth=2)  # the first reads the time
     with pytest.raises(OutcomeUnknown):
         await store.worker.mark_dead(WorkerMarkDead(worker_instance=WorkerInstance("w"), reason="r"))
     robbed.give_back()
