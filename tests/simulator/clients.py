@@ -68,7 +68,8 @@ async def persist(call: Callable[[], Awaitable[Any]]) -> Any:
 
 def _task_of(event: dict[str, Any]) -> Any:
     names = ("delay", "deadline", "priority", "fairness_key", "quota")
-    return tasks.app(1).tasks[event["kind"]].using(**{name: event[name] for name in names if name in event})
+    task = tasks.app(2 if "novel" in event else 1).find(event["kind"])
+    return task.using(**{name: event[name] for name in names if name in event})
 
 
 class Clients:
@@ -136,7 +137,7 @@ class Clients:
 
     async def _submit(self, event: dict[str, Any]) -> None:
         task = _task_of(event).using(idempotency_key=event.get("key", event["id"]))
-        arguments = {name: event[name] for name in ("plan", "tenant") if name in event}
+        arguments = {name: event[name] for name in ("plan", "tenant", "novel") if name in event}
         await self._send(event, lambda client: client.submit(task, **arguments))
 
     async def _submit_many(self, event: dict[str, Any]) -> None:

@@ -76,6 +76,10 @@ def draw(seed: str) -> list[Event]:
         ]
     if chance.random() < 0.85:
         events += [*faults, *_into_faults(seed, faults, items)]
+    if any(each.get("fault") == "deploy" for each in events):  # old workers hand back an argument that is new
+        for each in events:
+            if each["act"] == "submit" and not each["kind"].endswith("threaded") and chance.random() < 0.3:
+                each["novel"] = 1
     setups = [
         (0.25, {"servers": 1}),  # no other server's writes cover up a lost wake-up
         (0.3, {"versions": True}),

@@ -52,7 +52,7 @@ RENAMED = {"moved": "moved-renamed"}
 
 @functools.cache
 def app(version: int) -> App:
-    """Return the app. Version 2 has renamed all steps and a task, and lowered a limit."""
+    """Return the app. Version 2 has renamed all steps and a task, lowered a limit, and added an argument."""
     made = App("simulated")
 
     async def on_loop(ctx: Context, plan: list[Any], tenant: str = "a", life: int = 0) -> list[Any]:
@@ -61,11 +61,17 @@ def app(version: int) -> App:
     def in_thread(ctx: SyncContext, plan: list[Any], tenant: str = "a", life: int = 0) -> list[Any]:
         return _blocking(Interpreter(ctx, version, tenant, life).run(plan))
 
+    async def newer(
+        ctx: Context, plan: list[Any], tenant: str = "a", life: int = 0, novel: int = 0
+    ) -> list[Any]:
+        return await on_loop(ctx, plan, tenant, life)
+
     for kind, options in OPTIONS.items():
         changed = {"max_running": 1} if (kind, version) == ("capped", 2) else {}
         if version == 2 and kind in RENAMED:
             changed = {"name": RENAMED[kind], "formerly": kind}
-        made.task(in_thread if kind.endswith("threaded") else on_loop, **{"name": kind} | options | changed)
+        function = in_thread if kind.endswith("threaded") else on_loop if version == 1 else newer
+        made.task(function, **{"name": kind} | options | changed)
     return made
 
 
