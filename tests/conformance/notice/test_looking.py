@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from flowfabric.backends.composed import notice
-from flowfabric.contract import limits
 from flowfabric.contract.conditions import Single
 from tests.conformance.execution.test_causes import fail
 from tests.conformance.world import World
@@ -42,7 +41,7 @@ async def test_failing_as_usual(world: World) -> None:
 
 async def test_an_approval_behind_other_waits(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """Older runs that wait for a signal hide no approval, and each namespace gets its own notice."""
-    monkeypatch.setattr(limits, "SUSPENSION_PAGE_MAX", 2)
+    monkeypatch.setattr(notice, "WAITS_AT_ONCE", 2)
     waits = [("default", "other", "signal")] * 3 + [("default", "k", "signal")] * 5
     for namespace, kind, reason in (*waits, ("default", "k", "approval"), ("shop", "k", "approval")):
         await world.create(namespace=namespace, kind=kind)
