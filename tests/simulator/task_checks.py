@@ -249,8 +249,8 @@ def check_shown_output(outcome: Outcome, history: History) -> None:
             run.state == "completed" and run.info.kind != "trimmed" and run_id not in by_operator | anew
         )
         if is_whole and run.frames and outcome.is_one_story(run_id):
-            # A step that a time limit has cut off writes again as the same try.
-            own = [note for note in history.notes["streamed"] if note.run == run_id and not note.may_be_cut]
+            # A step that a time limit has cut off, or that a further try of its outer step repeats, is the same try.
+            own = [note for note in history.notes["streamed"] if note.run == run_id and not note.may_repeat]
             got = {note.name for note in history.notes["got"] if note.run == run_id}
             wanted = {tuple(note.value) for note in own if note.value[0] in got}
             shown = Counter(tuple(each.value) for each in run.shown if tuple(each.value) in wanted)

@@ -319,6 +319,7 @@ class Interpreter:
         """Do steps inside of a step."""
 
         items = _cut(item) if item.get("timeout") else item["items"]
+        items = [each | {"depth": item.get("depth", 0) + 1} for each in items]
 
         async def outer() -> list[Any]:
             if not item.get("at_once") or self.is_plain:
@@ -511,7 +512,11 @@ class Interpreter:
     async def do_stream(self, item: Item) -> None:
         for number in range(item["count"]):
             await _result(self.ctx.stream([item["name"], number]))
-            self.note("streamed", value=[item["name"], number], may_be_cut="may_be_cut" in item)
+            self.note(
+                "streamed",
+                value=[item["name"], number],
+                may_repeat="may_be_cut" in item or item.get("depth", 0) > 1,
+            )
         if item["flush"]:
             await _result(self.ctx.flush())
 
