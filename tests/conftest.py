@@ -18,7 +18,9 @@ import tests.postgres.session
 import tests.valkey.servers
 import tests.valkey.session
 from flowfabric.backends import recent
+from flowfabric.contract.command import fields_of
 from flowfabric.contract.errors import Misuse
+from flowfabric.contract.operations import OPERATIONS
 from tests.valkey.servers import Cluster, Node
 
 pytest_plugins = ["tests.watchdog"]
@@ -38,6 +40,11 @@ EXAMPLES: Final = settings().max_examples
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # A shell ignores Ctrl-C for jobs in the background; the processes that tests start must not inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+# The bounds of a command are read once, at its first use. That must not be in a test that has lowered a limit.
+for _operation in OPERATIONS.values():
+    fields_of(_operation.command)
 
 
 def pytest_report_header() -> list[str]:
