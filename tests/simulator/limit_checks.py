@@ -127,7 +127,9 @@ def check_rates(outcome: Outcome, history: History) -> None:
     """Within any window no more tasks start than a rate allows."""
     starts = defaultdict(list)
     for note, leased_at, _ in _starts(outcome, history):
-        if note.kind == "rated" or (note.kind == "run_rated" and note.start == 1 and note.attempt == 0):
+        # A run counts at its first lease, also if that is lost or handed back before the task begins.
+        is_first = note.start == 1 and note.attempt == 0 and not history.had("deploy")
+        if note.kind == "rated" or (note.kind == "run_rated" and is_first):
             starts[note.kind, note.namespace].append((leased_at, note.t, note.run))
     for (kind, _), spans in starts.items():
         for began, _, _ in spans:

@@ -262,6 +262,11 @@ class _Drawer:
                 item |= maybe(0.4, undo=["before", "after"], local=[0, 1])
                 item |= maybe(0.15, failures=[1, 2], catch=[0, 1])
                 item |= maybe(0.2, retries=[3], backoff=[1, 3], timeout=[None, 2])
+                item |= maybe(
+                    0.3 * ("retries" in item), failures=[1, 4, 5], catch=[0, 1]
+                )  # 4 use up its tries
+                item |= maybe(0.03, is_refused=[1], catch=[0, 1, 1])
+                item |= maybe(0.15 * ("undo" in item), undo_failures=[1, 2])
                 item |= maybe(0.3 * ("undo" not in item), unique=[1])
                 item |= maybe(0.3 * ("unique" not in item), keyed=[1])
             case "gather" | "first" | "within" | "group" | "series" | "as_completed" | "collect" | "finally":

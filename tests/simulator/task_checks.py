@@ -30,6 +30,7 @@ UNPINNING_FAULTS = (
 )
 """A live worker may seem dead, or a server may stop or fail between a lease and taking it back."""
 STEP_ERRORS = {
+    "PermanentError",
     "ConnectionError",
     "StepFailed",
     "TimeoutError",

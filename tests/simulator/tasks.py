@@ -108,6 +108,8 @@ async def effect(run: str, item: Item, epoch: int, names: list[str]) -> str:
     if "key" in item:
         history.note("keyed", run, name=name, epoch=epoch, key=item["key"], life=item["life"])
     await pause(item["seconds"])
+    if "is_refused" in item:
+        raise PermanentError("it cannot be done")
     if number <= item.get("failures", 0):
         history.note(
             "try_fails", run, name=name, epoch=epoch, backoff="may_be_cut" not in item and item.get("backoff")
@@ -117,9 +119,11 @@ async def effect(run: str, item: Item, epoch: int, names: list[str]) -> str:
     return f"{name}#{number}"
 
 
-async def undo_effect(run: str, name: str, seconds: float) -> None:
+async def undo_effect(run: str, name: str, seconds: float, failures: int = 0) -> None:
     History.current.note("undoing", run, name=name)
     await pause(seconds)
+    if History.current.count(run, f"undoing {name}") <= failures:
+        raise ConnectionError("no answer")
     History.current.note("undone", run, name=name)
 
 
@@ -247,7 +251,8 @@ class Interpreter:
         is_renamed = self.version > 1 and item["do"] == "step"
         own, renamed = (name, {}) if not is_renamed else (f"{name}-renamed", {"formerly": name})
         self.note("promising", name=name)
-        await _result(self.ctx.undo(own, function, self.ctx.execution_id, name, item["seconds"], **renamed))
+        arguments = self.ctx.execution_id, name, item["seconds"], item.get("undo_failures", 0)
+        await _result(self.ctx.undo(own, function, *arguments, **renamed))
         self.note("promised", name=name)
 
     async def do_gather(self, item: Item) -> Any:
@@ -510,13 +515,10 @@ class Interpreter:
             return self._see(item, failed, "failed")
 
     async def do_stream(self, item: Item) -> None:
+        may_repeat = "may_be_cut" in item or item.get("depth", 0) > 1
         for number in range(item["count"]):
             await _result(self.ctx.stream([item["name"], number]))
-            self.note(
-                "streamed",
-                value=[item["name"], number],
-                may_repeat="may_be_cut" in item or item.get("depth", 0) > 1,
-            )
+            self.note("streamed", value=[item["name"], number], may_repeat=may_repeat)
         if item["flush"]:
             await _result(self.ctx.flush())
 

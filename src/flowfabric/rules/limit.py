@@ -30,6 +30,8 @@ class Room(msgspec.Struct, frozen=True):
     """The free amounts if no run were active: a run that needs more fails or asks, instead of waiting."""
     asks: bool = False
     """One is enough to ask a person."""
+    called: int = 0
+    """Runs for which a budget has reserved already."""
 
     def for_how_many(self, estimate: Mapping[str, int]) -> int:
         """Return how many may start that are estimated so."""
@@ -39,7 +41,7 @@ class Room(msgspec.Struct, frozen=True):
         for dimension, free in self.free.items():
             each = estimate.get(dimension, 0)
             found.append(free // each if each else limits.CLAIM_TASKS_MAX if free > 0 else 0)
-        return max(0, min([limits.CLAIM_TASKS_MAX, *found]))
+        return min(limits.CLAIM_TASKS_MAX, max(0, min(found, default=limits.CLAIM_TASKS_MAX)) + self.called)
 
 
 def _slice_ms(limit: Limit) -> int:
@@ -173,7 +175,10 @@ def room(limit: Limit, standing: Standing, now_ms: int) -> Room:
     asks = limit.on_hard_limit == "ask" and not _has_open_question(limit, standing)
     if asks or limit.on_hard_limit == "fail":
         spendable = {each: most - standing.used.get(each, 0) for each, most in limit.hard.items()}
-    return Room(max(0, min(slots)) if slots else None, free, max(known) if known else None, spendable, asks)
+    called = standing.called if limit.hard else 0
+    return Room(
+        max(0, min(slots)) if slots else None, free, max(known, default=None), spendable, asks, called
+    )
 
 
 def asks_for(limit: Limit, standing: Standing, dimension: str) -> str:
