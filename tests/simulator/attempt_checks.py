@@ -92,7 +92,9 @@ def check_timeouts(outcome: Outcome, history: History) -> None:
             if note.timeout_at_ms != ends.get(note.epoch, note.timeout_at_ms):
                 history.violate("a start has another timeout", note, run_id)
         last = {each.attempt_id: ends[each.lease_epoch] or NEVER for each in acquired}
-        for attempt in run.attempts:
+        # The failure of a call has its category, too.
+        raised = {note.attempt for note in history.notes["raises"] if note.run == run_id}
+        for attempt in (each for each in run.attempts if each.attempt_index not in raised):
             has_timed_out = attempt.failure is not None and attempt.failure.category == "attempt_timeout"
             if has_timed_out and attempt.ended_at_ms < last[attempt.attempt_id] - CLOCKS_APART_MS:
                 history.violate("an attempt times out early", attempt, run_id)

@@ -10,6 +10,8 @@ import pytest
 from flowfabric.contract.budget import BudgetCreated, BudgetExists
 from flowfabric.contract.errors import InvalidInput
 from flowfabric.contract.states import FailureClass, PublicState
+from tests.conformance.quota.killing import Process
+from tests.conformance.quota.test_faults import claiming
 from tests.conformance.world import World, policy
 
 
@@ -185,3 +187,21 @@ async def test_a_run_asks_again_in_a_later_period(world: World, left: int) -> No
         await world.signal.decide(created, waitpoint_id=question.waitpoint_id, name="approved")
         assert (await world.suspension.list_waitpoints(created)).waitpoints == ()
     await world.claim_one()
+
+
+async def test_a_called_run_passes_the_gate_that_its_reservation_has_closed(local: World) -> None:
+    """One process has closed the budget's gate, another has put a run behind that gate into a line."""
+    other = Process(local.backend)
+    await local.budget.create(budget_id="b", hard={"tokens": 10})
+    await local.publish(spending(10))
+    await local.create()
+    lease = await local.claim_one()
+    waiting = await local.create()
+    assert await local.claim() == ()
+    in_line = await local.create(kind="other", policy=spending(10), priority=9)
+    for kind in ("other", "k"):
+        assert (await other.lease.claim(claiming(kinds=(kind,)))).leases == ()
+    assert [await local.state(each) for each in (in_line, waiting)] == [PublicState.DELAYED] * 2
+    await local.execution.cancel(in_line, source="operator_override")
+    await local.execution.complete(lease)
+    assert (await local.claim_one(wait_ms=5_000)).execution_id == waiting

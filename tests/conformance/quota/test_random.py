@@ -30,6 +30,7 @@ OWN: dict[str, dict[str, Any]] = {
     "shared": {"quota_ids": ("shared",)},
     "both": {"quota": KindQuota(max_running=1, per="tenant"), "quota_ids": ("shared", "rate")},
     "paid": {"budget_ids": ("budget",), "estimate": {"tokens": ESTIMATE}},
+    "dear": {"budget_ids": ("budget",), "estimate": {"tokens": 2 * ESTIMATE}},
     "free": {},
 }
 
@@ -67,6 +68,10 @@ class Play:
         extra = self.chance.choice([(), (), (), ("extra",), ("shared",), ("rate",), ("extra", "shared")])
         if names := tuple(dict.fromkeys(fields.get("quota_ids", ()) + extra)):
             fields["quota_ids"] = names
+        if (
+            kind == "free" and self.chance.random() < 0.3
+        ):  # a budget that its task does not have: it waits in line
+            fields |= OWN["paid"]
         own = [f"kind:{kind}" + tenant * bool(fields["quota"].per)] if "quota" in fields else []
         own += [name for name in self.implied if name in ("namespace", f"lane:{lane}")]
         run = await self.world.create(
@@ -80,12 +85,17 @@ class Play:
         self.waiting.append(run)
 
     def has_room(self, run: str) -> bool:
+        def share(each: str, name: str) -> int:
+            return (name in self.runs[each].limits) * (
+                1 + ((name, self.runs[each].kind) == ("budget", "dear"))
+            )
+
         def used(name: str) -> int:
             if name == "rate":
                 return sum(at > self.world.now_ms - WINDOW_MS for at in self.starts)
-            return sum(name in self.runs[each].limits for each in self.leases)
+            return sum(share(each, name) for each in self.leases)
 
-        return all(used(name) < self.most[name] for name in self.runs[run].limits)
+        return all(used(name) + share(run, name) <= self.most[name] for name in self.runs[run].limits)
 
     def has_spare_room(self, run: str) -> bool:
         """A run from a line keeps its slot while it waits for other limits."""
@@ -130,7 +140,7 @@ class Play:
 
     async def change(self) -> None:
         name = self.chance.choice(["shared", "extra", "budget", *self.implied])
-        most = self.most[name] = self.chance.randint(1, 4)
+        most = self.most[name] = self.chance.randint(1 + (name == "budget"), 4)
         if name == "budget":
             await self.world.budget.change(budget_id=name, hard={"tokens": most * ESTIMATE})
         else:
