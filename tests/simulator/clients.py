@@ -67,7 +67,7 @@ async def persist(call: Callable[[], Awaitable[Any]]) -> Any:
 
 
 def _task_of(event: dict[str, Any]) -> Any:
-    names = ("delay", "deadline", "priority", "fairness_key", "quota")
+    names = ("delay", "deadline", "priority", "fairness_key", "quota", "budget", "estimate")
     task = tasks.app(2 if "novel" in event else 1).find(event["kind"])
     return task.using(**{name: event[name] for name in names if name in event})
 
@@ -83,7 +83,8 @@ class Clients:
         """The client and the run of each submission; None if it was refused."""
         self._moments: dict[tuple[str, str, int], asyncio.Event] = defaultdict(asyncio.Event)
         self._process = Process("service")
-        self._on_hard_limit = cluster.setup.get("on_hard_limit", "wait")
+        names = ("on_hard_limit", "per", "reset_interval_ms")
+        self._of_budget = {name: cluster.setup[name] for name in names if name in cluster.setup}
         History.current.on_note = self._hear
 
     def _hear(self, note: Any) -> None:
@@ -118,7 +119,7 @@ class Clients:
                 namespace=namespace,
                 budget_id="tokens",
                 hard={"tokens": tasks.BUDGET},
-                on_hard_limit=self._on_hard_limit,
+                **self._of_budget,
             )
             await persist(lambda: stores.quota.create(gate))  # noqa: B023 -- awaited here
             await persist(lambda: stores.budget.create(tokens))  # noqa: B023 -- awaited here
@@ -184,7 +185,8 @@ class Clients:
         run = await persist(lambda: submit(client))
         if run is not None:
             about = {
-                name: event.get(name) for name in ("id", "act", "key", "namespace", "kind", "delay", "quota")
+                name: event.get(name)
+                for name in ("id", "act", "key", "namespace", "kind", "delay", "quota", "budget")
             }
             History.current.note("submitted", run.id, began=began, **about)
         self._runs[event["id"]].set_result(run and (client, run))

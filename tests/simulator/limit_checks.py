@@ -154,13 +154,15 @@ def check_budgets(outcome: Outcome, history: History) -> None:
     if history.requested("budget.reset", "budget.delete") or not outcome.has_all_writes:
         return
     for namespace, budget in outcome.budgets:
+        if budget.per or budget.reset_interval_ms:
+            continue
 
         def reports(event: str, namespace: str = namespace) -> list[Any]:
             return [note for note in history.notes[event] if note.namespace == namespace]
 
         spent = [note for note in reports("spent") if _is_paid(outcome, note)]
         least = sum(note.tokens for note in spent)
-        most = sum(note.tokens for note in reports("spending") if _may_be_paid(outcome, note.run))
+        most = sum(note.tokens for note in reports("spending") if _may_be_paid(outcome, history, note.run))
         if not least <= budget.used.get("tokens", 0) <= most:
             history.violate("a budget counts wrongly", (least, budget.used, most))
         for by, spenders in outcome.spenders[namespace].items():
@@ -185,7 +187,8 @@ def check_hard_limits(outcome: Outcome, history: History) -> None:
     """After a step that has passed a hard limit, its task begins no other one before the limit is changed."""
     changes = ("budget.change", "budget.reset", "budget.delete")
     until = min((at for at, name, _ in history.requests if name in changes), default=NEVER)
-    for note in history.notes["spent"] if outcome.has_all_writes else ():
+    is_fixed = not any(budget.reset_interval_ms for _, budget in outcome.budgets)
+    for note in history.notes["spent"] if outcome.has_all_writes and is_fixed else ():
         if note.kind in tasks.PAID and note.tokens > tasks.BUDGET and "." not in note.name:
             for each in history.notes["begin"]:
                 is_later = (each.run, each.epoch) == (note.run, note.epoch) and note.t < each.t < until
@@ -197,7 +200,9 @@ def _is_paid(outcome: Outcome, note: Any) -> bool:
     return note.kind in tasks.PAID or any(each.info.kind in tasks.PAID for each in outcome.lineage(note.run))
 
 
-def _may_be_paid(outcome: Outcome, run: str) -> bool:
+def _may_be_paid(outcome: Outcome, history: History, run: str) -> bool:
+    if any(note.budget for note in history.notes["submitted"]):
+        return True
     lineage = [each.info for each in outcome.lineage(run)]
     return not lineage or lineage[-1].flow_id is not None or any(info.kind in tasks.PAID for info in lineage)
 

@@ -89,6 +89,7 @@ def draw(seed: str) -> list[Event]:
             {"result_bytes": chance.choice([0, 100])},
         ),  # larger results of calls are not kept with the steps
         (0.3, {"on_hard_limit": chance.choice(["fail", "ask"])}),
+        (0.2, chance.choice([{"per": "tenant"}, {"reset_interval_ms": 10_000}])),
         (0.15, {"encrypted": True}),
         (0.15, {"large_from": chance.choice([8, 100])}),
     ]
@@ -197,6 +198,8 @@ class _Drawer:
         event |= self.maybe(0.2, priority=[1, 50]) | self.maybe(0.2, fairness_key="xy")
         if "quota" not in OPTIONS[event["kind"]]:
             event |= self.maybe(0.1, quota=["gate"])
+        if "paid" in self.kinds and event["kind"] not in PAID:  # such runs wait in lines
+            event |= self.maybe(0.3, budget=["tokens"], estimate=[{"tokens": 1}, {"tokens": 12}])
         if chance.random() < 0.08:
             return event | {"act": "submit_many", "plans": [self.plan(2, "m0."), self.plan(2, "m1.")]}
         return event | self.maybe(0.15, deadline=[2, 5, 10, 20]) | self.maybe(0.1, key=["r0", "r1", "r2"])

@@ -111,9 +111,8 @@ async def effect(run: str, item: Item, epoch: int, names: list[str]) -> str:
     if "is_refused" in item:
         raise PermanentError("it cannot be done")
     if number <= item.get("failures", 0):
-        history.note(
-            "try_fails", run, name=name, epoch=epoch, backoff="may_be_cut" not in item and item.get("backoff")
-        )
+        is_followed = "may_be_cut" not in item and number <= item.get("retries", 0)
+        history.note("try_fails", run, name=name, epoch=epoch, backoff=is_followed and item["backoff"])
         raise ConnectionError("no answer")
     history.note("did", run, name=name, epoch=epoch, may_be_cut="may_be_cut" in item or item.get("timeout"))
     return f"{name}#{number}"
