@@ -59,7 +59,18 @@ async def undone_by(rig: Rig, before: App, after: App, state: PublicState) -> Ex
         return await rig.undoer(run, state)
 
 
+def with_an_argument() -> App:
+    app = App("travel")
+
+    @app.task
+    async def travel(ctx: Context, city: str) -> None:
+        raise AssertionError("it does not take the run's input")
+
+    return app
+
+
 NEWER = {
+    "it needs an argument": with_an_argument(),
     "a new first step": version(steps="passport flight hotel"),
     "steps are gone": version(steps="train"),
     "it undoes nothing": version(steps="flight hotel", undoes=None),
