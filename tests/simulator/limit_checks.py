@@ -76,7 +76,7 @@ def check_max_running(outcome: Outcome, history: History) -> None:
     for command in history.requested("quota.delete"):
         most.pop(command.quota_id, None)
     limited = {
-        call.command.namespace: call.ended + FRESH_FOR_S
+        call.command.namespace: call.ended + 2 * FRESH_FOR_S
         for call in reversed([*history.called("quota.create")])
         if call.is_ok
         and call.command.quota_id == "lane:default"
