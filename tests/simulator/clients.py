@@ -185,8 +185,7 @@ class Clients:
         run = await persist(lambda: submit(client))
         if run is not None:
             about = {
-                name: event.get(name)
-                for name in ("id", "act", "key", "namespace", "kind", "delay", "quota", "budget")
+                name: event.get(name) for name in ("id", "act", "key", "namespace", "kind", "delay", "quota")
             }
             History.current.note("submitted", run.id, began=began, **about)
         self._runs[event["id"]].set_result(run and (client, run))

@@ -201,10 +201,10 @@ def _is_paid(outcome: Outcome, note: Any) -> bool:
 
 
 def _may_be_paid(outcome: Outcome, history: History, run: str) -> bool:
-    if any(note.budget for note in history.notes["submitted"]):
-        return True
+    paid = {note.run for note in history.notes["start"] if note.has_budget}
     lineage = [each.info for each in outcome.lineage(run)]
-    return not lineage or lineage[-1].flow_id is not None or any(info.kind in tasks.PAID for info in lineage)
+    is_paid = any(info.kind in tasks.PAID or info.execution_id in paid for info in lineage)
+    return not lineage or lineage[-1].flow_id is not None or is_paid
 
 
 CHECKS = [check for name, check in tuple(globals().items()) if name.startswith("check_")]

@@ -31,6 +31,7 @@ FREQUENT = {
     "start_over": 3,
     "signal": 6,
     "deadline": 3,
+    "block": 2,
     "unblock": 2,
     "revoke": 2,
     "resume_queue": 2,

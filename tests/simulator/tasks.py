@@ -164,6 +164,7 @@ class Interpreter:
             is_resumed=ctx.is_resumed,
             attempt_id=ctx._run.lease.attempt_id,
             retry_count=ctx.retry_count,
+            has_budget=bool(ctx._run.lease.policy.budget_ids),
             timeout_at_ms=ctx.attempt_timeout_at_ms,
             deadline_at_ms=ctx.deadline_at_ms,
         )
