@@ -18,12 +18,7 @@ from flowfabric.contract.limit_words import describe_hold
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.states import FailureClass
 from flowfabric.contract.step import StepList
-from flowfabric.contract.suspension import (
-    REJECTION_FAILS,
-    Suspend,
-    SuspensionReason,
-    WaitpointCreate,
-)
+from flowfabric.contract.suspension import REJECTION_FAILS, Suspend, SuspensionReason, WaitpointCreate
 from flowfabric.rules.admission import Denial
 from flowfabric.rules.undo_claim import turn_back
 
