@@ -22,9 +22,6 @@ from flowfabric.rules import fencing, transitions
 from flowfabric.rules.decision import Decision, Loaded
 from flowfabric.rules.lease_holder import accept
 
-REASON = BY_LIMIT
-"""The reason in the history and in the record of a run that waits in line."""
-
 
 def turn_back(loaded: Loaded, fence: Fence, now_ms: int, until_ms: int | None = None) -> Decision[Any]:
     """Have an execution wait in its old place; an attempt that began with the lease has not begun.
@@ -36,7 +33,7 @@ def turn_back(loaded: Loaded, fence: Fence, now_ms: int, until_ms: int | None = 
         return refused
     record = loaded.record
     attempt = record.attempt
-    event = transitions.event(record, LeaseEventName.RELEASED, now_ms, reason=REASON)
+    event = transitions.event(record, LeaseEventName.RELEASED, now_ms, reason=BY_LIMIT)
     if record.total_attempt_count == 1 and attempt is not None and attempt.lease_epoch == record.lease_epoch:
         state = _waiting(AttemptState.PENDING_FIRST_ATTEMPT, until_ms)
         after = _until(transitions.leave(record, state, now_ms, attempt=None), until_ms)
@@ -53,4 +50,4 @@ def _waiting(attempt: AttemptState, until_ms: int | None) -> StateVector:
 
 
 def _until(record: ExecutionRecord, until_ms: int | None) -> ExecutionRecord:
-    return record if until_ms is None else replace(record, not_before_ms=until_ms, blocking_detail=REASON)
+    return record if until_ms is None else replace(record, not_before_ms=until_ms, blocking_detail=BY_LIMIT)
