@@ -243,6 +243,33 @@ async def test_a_loser_cleans_up_across_a_crash(ff: Lab) -> None:
     assert called == {"quick": 1, "release": 2}
 
 
+@pytest.mark.parametrize("order", [("polls", "books"), ("books", "polls")])
+async def test_a_winner_that_awaits_nothing_lets_the_others_catch_up(ff: Lab, order: tuple[str, str]) -> None:
+    """The loser's steps keep their numbers: a later step must not get the result of one of them."""
+
+    async def body(ctx: Context) -> Any:
+        booked = asyncio.Event()
+
+        async def polls() -> None:
+            if not ctx.is_resumed:
+                await booked.wait()
+                await ctx.delay("1m")
+
+        async def books() -> None:
+            for name in "ab":
+                await ctx.step(ctx.unique_name("book"), work, name, 1)
+            booked.set()
+            await ctx.wait_for_signal("confirmed")
+
+        branches = {"polls": polls, "books": books}
+        label, _ = await ctx.first("race", **{name: branches[name]() for name in order})
+        return label, await ctx.step(ctx.unique_name("book"), work, "c", 1)
+
+    run = await start(ff, body)
+    assert await outcome(run) == ["polls", "c"]
+    assert called == dict.fromkeys("abc", 1) and not await log_of(ff, run)
+
+
 async def test_check_plays_a_choice_and_names_a_branch_that_is_gone(ff: Lab) -> None:
     """Before and after the choice the run goes on with its own code. Without the chosen branch it fails for good."""
 

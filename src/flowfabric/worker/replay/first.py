@@ -11,6 +11,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextvars import ContextVar
 from datetime import datetime, timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -31,7 +32,8 @@ _BRANCHES: Final[ContextVar[tuple[tuple[_Race, str], ...]]] = ContextVar("flowfa
 
 
 class _Race:
-    def __init__(self, stored: str | None) -> None:
+    def __init__(self, stored: str | None, catch_up: Callable[[], Awaitable[None]]) -> None:
+        self._catch_up: Final = catch_up
         self.stored: str | None = stored
         """The winner of an earlier start."""
         self.winner: str | None = None
@@ -39,9 +41,15 @@ class _Race:
 
     async def run(self, label: str, branch: Awaitable[Any]) -> Any:
         _BRANCHES.set((*_BRANCHES.get(), (self, label)))
+        next_round = asyncio.get_running_loop().create_future()
+        next_round.get_loop().call_soon(next_round.set_result, None)
         try:
             return await branch
         finally:
+            if (
+                not next_round.done()
+            ):  # it has awaited nothing, so the others have not got as far as they were
+                await self._catch_up()
             if self.winner is None and self.stored in (None, label):
                 self.winner = label
                 # At once: a branch whose event came in the same turn must not take it, or a message would be lost.
@@ -69,7 +77,7 @@ async def first(
     try:
         _check(name, entry, branches)
         steps.check_unused(entry)
-        race = _Race(await _read_winner(steps, entry, branches))
+        race = _Race(await _read_winner(steps, entry, branches), partial(steps.sequencer.catch_up, entry))
         for label, branch in branches.items():
             if isinstance(branch, Time):
                 pending.append(branch := sleep(f"{name}: {label}", branch))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import sys
 from bisect import bisect_right
 from collections import Counter, OrderedDict, deque
 from collections.abc import Awaitable, Callable, Generator
@@ -177,6 +178,16 @@ class Sequencer:
             self._expected.pop(name, None)
             is_own = asyncio.current_task() is self._run.own_task
             await self._enqueue(turn, number, name, is_own=is_own, is_call=is_call)
+
+    async def catch_up(self, name: str) -> None:
+        """Wait until the events stored before an entry have had their turns; all, if the entry is not stored."""
+        await self.load()
+        entry = self._expected.get(name)
+        is_next = next(iter(self._expected), None) == name and self._next_waiter() is None
+        if self._is_replaying and not is_next and not self.is_ending:
+            self._is_sequential = False
+            turn = NEW if entry is None else (0, entry.turn[1] - 1, sys.maxsize)
+            await self._enqueue(turn, 0, "", is_own=False, is_call=False)
 
     def overtaken_by(self, name: str) -> str | None:
         """Return the later stored event that a concurrent handler got while it had not requested this one."""
