@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from time import process_time
+import sys
 from typing import Any
 
 import pytest
@@ -43,16 +43,27 @@ async def test_a_large_map_ends_in_tests() -> None:
 
 
 def cost_of_a_part(count: int) -> float:
-    began = process_time()
-    parts = app.flow("f").map(one, range(count)).result
-    assert len([parts[at] for at in range(count)]) == count
-    return (process_time() - began) / count
+    """Count lines of Python: a clock would also count the garbage collector and other threads."""
+    lines = 0
+
+    def trace(*_: object) -> Any:
+        nonlocal lines
+        lines += 1
+        return trace
+
+    former = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        parts = app.flow("f").map(one, range(count)).result
+        assert len([parts[at] for at in range(count)]) == count
+    finally:
+        sys.settrace(former)
+    return lines / count
 
 
 def test_a_part_costs_the_same_in_a_large_flow() -> None:
     """Names and results are found without going through all others."""
-    cost_of_a_part(100)
-    assert cost_of_a_part(4_000) < 4 * cost_of_a_part(400)
+    assert cost_of_a_part(2_000) < 1.5 * cost_of_a_part(200)
 
 
 @app.task
