@@ -125,7 +125,7 @@ async def test_an_operators_cancel_reaches_the_handler_within_a_renewal(
 
     Acceptance: cancel-reaches-the-handler
     """
-    async with Worker(backend, app, lease_ttl=TTL_S) as worker:
+    async with Worker(backend, app, lease_ttl="3s") as worker:
         execution_id = await rig.submit(task)
         await until(lambda: len(seen) == 1)
         asked_at = time.monotonic()
@@ -135,7 +135,7 @@ async def test_an_operators_cancel_reaches_the_handler_within_a_renewal(
         assert isinstance(await rig.result(execution_id), ResultCancelled)
     _, reason, is_cancelled, told_at, _ = seen[1]
     assert (reason, is_cancelled) == ("cancelled", True)
-    assert told_at - asked_at < TTL_S / 3 + 0.15
+    assert told_at - asked_at < 1.9, "before the second renewal"
 
 
 async def test_a_deadline_reaches_the_handler_at_once(backend: Backend, rig: Rig) -> None:

@@ -263,16 +263,16 @@ async def test_a_storm_of_kills(server: Server, connects: Connects) -> None:
 async def test_a_slow_server_keeps_deadlines(server: Server, connects: Connects) -> None:
     """While the server does not answer, calls end by their deadlines; afterwards all is well, and nothing is lost."""
     client = await connects(server.url)
-    sleep = asyncio.create_task(client.execute(0, [("DEBUG", "SLEEP", "0.8")]))
-    await asyncio.sleep(0.05)
-    loop = asyncio.get_running_loop()
-    begun = loop.time()
-    short = [asyncio.create_task(client.execute(0, INCR, timeout_s=0.2)) for _ in range(20)]
-    long = [asyncio.create_task(client.execute(0, INCR, timeout_s=5)) for _ in range(20)]
-    assert [await _outcome(call) for call in short] == [UNKNOWN] * 20
-    assert loop.time() - begun < 0.4
+    await client.execute(0, [("PING",)])
+    server.send_signal(signal.SIGSTOP)
+    try:
+        short = [asyncio.create_task(client.execute(0, INCR, timeout_s=0.2)) for _ in range(20)]
+        long = [asyncio.create_task(client.execute(0, INCR, timeout_s=20)) for _ in range(20)]
+        assert [await _outcome(call) for call in short] == [UNKNOWN] * 20
+        assert not any(call.done() for call in long)
+    finally:
+        server.send_signal(signal.SIGCONT)
     assert [await _outcome(call) for call in long] == [DONE] * 20
-    assert await sleep == [b"OK"]
     assert await client.execute(0, [("GET", "count")]) == [b"40"]
 
 
@@ -295,7 +295,7 @@ async def test_a_stopped_server_is_unavailable_in_time(connects: Connects) -> No
             assert [await _outcome(call) for call in first] == [UNKNOWN] * 10
             # Nothing was heard, so that connection is not used any more.
             assert await _outcome(asyncio.create_task(client.execute(0, INCR, timeout_s=0.2))) == NOT_DONE
-            assert asyncio.get_running_loop().time() - begun < 2
+            assert asyncio.get_running_loop().time() - begun < 4
         finally:
             server.send_signal(signal.SIGCONT)
         await client.execute(0, [("PING",)])

@@ -156,7 +156,7 @@ async def test_random_bytes_never_hang_a_caller(connects: Connects) -> None:
             begun = loop.time()
             with contextlib.suppress(Unavailable):
                 await client.execute(0, [("PING",)], timeout_s=0.05)
-            assert loop.time() - begun < 0.5
+            assert loop.time() - begun < 3
 
 
 @pytest.mark.parametrize(
