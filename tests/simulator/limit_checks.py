@@ -128,7 +128,9 @@ def check_rates(outcome: Outcome, history: History) -> None:
     starts = defaultdict(list)
     for note, leased_at, _ in _starts(outcome, history):
         # A run counts at its first lease, also if that is lost or handed back before the task begins.
-        is_first = note.start == 1 and (note.epoch == 1 or (note.attempt == 0 and not history.had("deploy")))
+        is_first = note.start == 1 and (
+            note.epoch == 1 or (note.attempt == 0 and not history.had("deploy", "canary"))
+        )
         if note.kind == "rated" or (note.kind == "run_rated" and is_first):
             starts[note.kind, note.namespace].append((leased_at, note.t, note.run))
     for (kind, _), spans in starts.items():

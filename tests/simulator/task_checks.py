@@ -315,7 +315,9 @@ def check_warnings(outcome: Outcome, history: History) -> None:
         found = re.search(r"event=['\"]([^=]* [^=]* [^=]* .*) execution_id='([^']+)'", line)
         if not found or not outcome.is_one_story(found[2]) or _has_changed(history, found[2]):
             continue
-        if not _is_left_by_gather(history, found[2], found[1]):
+        is_idle = "at asyncio.sleep (loop.py" in found[1] and history.counts[found[2], "note idles"]
+        is_limited = "the time limit in line" in found[1] and history.counts[found[2], "note limits"]
+        if not (is_idle or is_limited) and not _is_left_by_gather(history, found[2], found[1]):
             history.violate("correct code is warned of", found[1], found[2])
 
 

@@ -183,6 +183,8 @@ class Interpreter:
             self.note("end")
 
     async def do(self, item: Item) -> Any:
+        if item["do"] in ("within", "again", "race"):
+            self.note("limits")
         was_pausing = self.ctx._run.pause is not None
         try:
             value = await getattr(self, f"do_{item['do']}")(item)
@@ -354,6 +356,7 @@ class Interpreter:
                 await self.do_series(item)
 
     async def do_idle(self, item: Item) -> None:
+        self.note("idles")
         await pause(item["seconds"])
 
     async def do_series(self, item: Item) -> Any:
@@ -516,6 +519,7 @@ class Interpreter:
 
     async def do_stream(self, item: Item) -> None:
         may_repeat = "may_be_cut" in item or item.get("depth", 0) > 1
+        may_repeat |= self.ctx.is_in_step and "'delay'" in repr(self.plan)  # it cuts off the steps beside it
         for number in range(item["count"]):
             await _result(self.ctx.stream([item["name"], number]))
             self.note("streamed", value=[item["name"], number], may_repeat=may_repeat)

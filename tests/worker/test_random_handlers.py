@@ -81,7 +81,7 @@ async def run_until_it_waits(ff: Lab, seed: int, *, with_first: bool) -> Any:
     "seed", sorted({*range(SEEDS), 21, 115})
 )  # these two store a step that was cancelled
 async def test_choices_stay(ff: Lab, seed: int) -> None:
-    """Each round acts on one choice only, a last start repeats all of them, and the log has no warning."""
+    """Each round acts on one choice only, a last start repeats all of them, and the log has no warning of a change."""
     run = await run_until_it_waits(ff, seed, with_first=True)
     if await run.state != "failed":
         await run.signal("end")
@@ -89,7 +89,9 @@ async def test_choices_stay(ff: Lab, seed: int) -> None:
     assert [len(acted[number]) for number in range(ROUNDS)] == ROUNDS * [1], acted
     for attempt in await run.attempts():
         command = AttemptReadLog(execution_id=run.id, attempt_index=attempt.attempt_index)
-        assert [line.text for line in (await ff.backend.attempt.read_log(command)).lines] == []
+        lines = (await ff.backend.attempt.read_log(command)).lines
+        # These handlers do sleep beside calls, and set limits around them.
+        assert [line.text for line in lines if "while the run waits for" not in line.text] == []
 
 
 def test_journals_of_an_earlier_version_give_the_same_choices() -> None:

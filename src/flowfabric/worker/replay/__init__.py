@@ -18,8 +18,9 @@ The rule:
    tries again.
 
 `sequencer` carries out 1 to 4, and `failures` 5. `timers` and `interception` make events of asyncio's timers.
-`late_cancels` lets a stored result arrive before a cancel. `open_waits` suspends a handler that only waits. `first` is
-`ctx.first`. `frames` keeps a stream from repeating itself.
+`late_cancels` lets a stored result arrive before a cancel. `open_waits` suspends a handler that runs no step, and
+`outside_steps` warns of other work that this cuts off. `first` is `ctx.first`. `frames` keeps a stream from
+repeating itself.
 
 One private attribute of asyncio is read, in `failures.is_retrieved`. `timers.site_of` reads frames, because released
 journals name timers after the function that set them. `tests/worker/test_asyncio_internals.py` names the versions of

@@ -1,7 +1,7 @@
-"""Routes the timers that a handler sets through asyncio to its sequencer.
+"""Routes the timers that a handler sets through asyncio to its sequencer, and notes the tasks that it creates.
 
-asyncio has no hook for timers, so two public methods of the event loop are wrapped: `call_at` and `call_later`. Timers
-of steps, of the engine and of the rest of the program pass through.
+asyncio has no hook for timers, and a loop has only one task factory. So three public methods of the event loop are
+wrapped: `call_at`, `call_later` and `create_task`. Calls of steps and of the rest of the program pass through.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, TypeVar
+from weakref import WeakKeyDictionary
 
 from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.in_step import is_in_step
@@ -31,9 +32,21 @@ async def with_timers(run: Attempt, handler: Awaitable[Value]) -> Value:
     if not hasattr(loop, "flowfabric_timers"):
         for name in ("call_at", "call_later"):
             setattr(loop, name, partial(_set_timer, getattr(loop, name)))
+        setattr(loop, "create_task", partial(_create_task, loop.create_task))  # noqa: B010 -- a method of its type
         setattr(loop, "flowfabric_timers", True)  # noqa: B010 -- no attribute of its type
     _ATTEMPT.set(run)
     return await handler
+
+
+def _create_task(
+    create: Callable[..., asyncio.Task[Any]], /, *args: Any, **options: Any
+) -> asyncio.Task[Any]:
+    task, run = create(*args, **options), _ATTEMPT.get()
+    if run is not None and not run.ended and not is_in_step():
+        if run.branches is None:
+            run.branches = WeakKeyDictionary()
+        run.branches[task] = asyncio.current_task(run.loop)
+    return task
 
 
 def _set_timer(schedule: Schedule, /, *args: Any, **options: Any) -> asyncio.TimerHandle:

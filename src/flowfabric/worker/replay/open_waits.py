@@ -21,6 +21,7 @@ from flowfabric.contract.relations import called_by
 from flowfabric.contract.states import TerminalOutcome
 from flowfabric.contract.suspension import Suspend, SuspensionReason, TimeoutBehavior
 from flowfabric.worker.errors import HandlerError, PauseRequested
+from flowfabric.worker.replay.outside_steps import warn_if_cut_off
 
 if TYPE_CHECKING:
     from flowfabric.worker.steps import Steps
@@ -128,6 +129,10 @@ class OpenWaits:
         if not waits:
             self._considering = None
             return
+        name = waits[0].wait.name
+        is_endless = all(waiter.wait.expires_at_ms is None for waiter in waits)
+        timers = self._steps.sequencer.set_timers if is_endless else ()
+        warn_if_cut_off(self._run, called_by(name) or name, {waiter.task for waiter in waits}, timers)
         own, gathered = self._run.own_task, set[str]()
         if own is not None and all(waiter.task is not own for waiter in waits):
             gathered = _cancel_and_find_gathered(own, waits)

@@ -276,6 +276,11 @@ class Sequencer:
         """Whether a timer of the handler may still expire."""
         return any(timer.is_set for timer in self._timers)
 
+    @property
+    def set_timers(self) -> list[Timer]:
+        """The timers of the handler that may still expire, in no order."""
+        return [timer for timer in self._timers if timer.is_set]
+
     def set_timer(
         self, site: Site, callback: Callable[[], object], schedule: Callable[..., asyncio.TimerHandle]
     ) -> asyncio.TimerHandle:

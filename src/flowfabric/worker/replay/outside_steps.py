@@ -1,0 +1,100 @@
+"""Warnings about work and time limits outside of steps that a wait cuts off.
+
+Only steps keep a handler running. A branch that sleeps or does I/O by itself stands still until the wait has ended,
+and so does a wait whose answer that branch was to request. The warnings change no decision.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterable, Iterator
+from functools import cache
+from pathlib import PurePath
+from types import FrameType
+from typing import Any, Final
+
+from flowfabric.worker.attempt import Attempt
+from flowfabric.worker.replay.timers import Timer
+from flowfabric.worker.task_output import TaskLog
+
+_LIBRARY_FOLDERS: Final = {"site-packages", "dist-packages"}
+_STANDARD_LIBRARY: Final = PurePath(asyncio.__file__).parents[1]
+_WAITS_FOR_BRANCHES: Final = (
+    *("asyncio.locks", "asyncio.queues", "asyncio.taskgroups", "asyncio.tasks", "asyncio.timeouts"),
+    *("contextlib", "flowfabric."),
+)
+"""Modules in which a branch waits for other branches or for the context, except in `asyncio.sleep`."""
+
+Task = asyncio.Task[Any]
+
+
+def warn_if_cut_off(
+    run: Attempt, name: str, waiting: Collection[Task | None], limits: Iterable[Timer]
+) -> None:
+    """Warn in the run's log of a busy branch, and of time limits around the `waiting` tasks, as a wait begins."""
+    if run.own_task is None or run.is_past:
+        return
+    branches = run.branches or {}
+    above: set[Task] = set()
+    for task in waiting:
+        while task is not None and task not in above:
+            above.add(task)
+            task = branches.get(task)
+    if lines := [timer.site.line for timer in limits if timer.task in above and not timer.site.is_sleep]:
+        place = f" in line {max(lines)}" if max(lines) else ""
+        TaskLog(run).warning(
+            f"the time limit{place} does not count while the run waits for {name!r}: pass `timeout` to the wait, or "
+            "use ctx.first with a time"
+        )
+    modules = map(_module_of, _frames_of(run.own_task))
+    app = next((each for each in modules if not each.startswith("flowfabric.")), "").partition(".")[0]
+    for task in (run.own_task, *branches):
+        if task not in waiting and (work := _work_of(task, app, has_waiting_branch=task in above)):
+            TaskLog(run).warning(
+                f"the branch at {work} stands still while the run waits for {name!r}: only steps go on beside a wait. "
+                "Make it a step, or use ctx.sleep"
+            )
+            return
+
+
+def _work_of(task: Task, app: str, *, has_waiting_branch: bool) -> str:
+    """Name the sleep, thread or library that the program's own code awaits in a task; empty for anything else."""
+    frames = [*_frames_of(task)]
+    last = max((at for at, frame in enumerate(frames) if _is_own(frame, app)), default=-1)
+    inner = [frame for frame in frames[last + 1 :] if _module_of(frame) != "flowfabric.worker.replay.first"]
+    if not inner or any(_module_of(frame).startswith("flowfabric.") for frame in inner):
+        return ""
+    module, place = _module_of(inner[0]), ""
+    if last >= 0:
+        place = f" ({PurePath(frames[last].f_code.co_filename).name}:{frames[last].f_lineno})"
+    if inner[0].f_code is asyncio.sleep.__code__:
+        return f"asyncio.sleep{place}"
+    package = module.partition(".")[0]
+    # Without a frame of the program it is a library's background task. An agent's loop waits for its own branches.
+    if not place or module.startswith(_WAITS_FOR_BRANCHES) or (package != "asyncio" and has_waiting_branch):
+        return ""
+    return f"{package}.{inner[0].f_code.co_name}{place}"
+
+
+def _frames_of(task: Task) -> Iterator[FrameType]:
+    """Yield the frames of a suspended task, outermost first."""
+    awaited: object = task.get_coro()
+    while (frame := getattr(awaited, "cr_frame", None)) is not None:
+        yield frame
+        awaited = getattr(awaited, "cr_await", None)
+
+
+def _module_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))
+
+
+def _is_own(frame: FrameType, app: str) -> bool:
+    """Say whether a frame is the program's. The package of the task may be installed as libraries are."""
+    package = _module_of(frame).partition(".")[0]
+    return package == app or (package != "flowfabric" and not _is_library(frame.f_code.co_filename))
+
+
+@cache
+def _is_library(file: str) -> bool:
+    path = PurePath(file)
+    return path.is_relative_to(_STANDARD_LIBRARY) or not _LIBRARY_FOLDERS.isdisjoint(path.parts)
