@@ -11,6 +11,7 @@ from flowfabric.client.durations import milliseconds
 from flowfabric.contract.lease import NO_KIND, LeasesClaimed
 from tests.simulator.faults import FAULTS
 from tests.simulator.history import History
+from tests.simulator.lateness import DELAYING_FAULTS
 from tests.simulator.outcome import NEVER, Outcome, Run
 from tests.simulator.tasks import OPTIONS
 
@@ -108,7 +109,9 @@ def check_deadlines(outcome: Outcome, history: History) -> None:
             deadline = starts[-1].deadline_at_ms or NEVER
             if run.state == "expired" and run.info.completed_at_ms < deadline:
                 history.violate("a run expires early", (run.result, deadline), run_id)
-            if run.state == "completed" and run.info.completed_at_ms > deadline:
+            # After an outage, the result that a worker has kept may come before the timer.
+            is_late = run.state == "completed" and run.info.completed_at_ms > deadline
+            if is_late and not history.had(*DELAYING_FAULTS):
                 history.violate("a run completes after its deadline", (run.info, deadline), run_id)
 
 

@@ -24,7 +24,12 @@ ITEMS = {
     **{"stream": 1, "spend": 1, "fail": 2, "anew": 1, "call": 5},
     **{"within": 1, "group": 1, "callback": 1, "delay": 1, "progress": 1, "back_off": 1},
     **{"as_completed": 1, "idle": 1, "again": 2, "collect": 1, "finally": 1, "nested": 2, "change": 2},
+    **{"poll": 1, "outlast": 1, "background": 1, "pool": 1},
 }
+BRANCHING = (
+    *("gather", "first", "within", "group", "series", "as_completed", "collect", "finally"),
+    *("outlast", "background", "pool"),
+)
 FREQUENT = {
     "cancel": 5,
     "rerun": 5,
@@ -131,6 +136,15 @@ def _named(item: Item) -> Item:
     """Return an item without the names that follow from its place in the code."""
     inner = {"items": [*map(_named, item["items"])]} if "items" in item else {}
     return {key: item[key] for key in item if key not in ("unique", "unnamed")} | inner
+
+
+def _without_delays(items: list[Item]) -> list[Item]:
+    return [
+        each
+        | ({"do": "idle"} if each["do"] == "delay" else {})
+        | ({"items": _without_delays(each["items"])} if "items" in each else {})
+        for each in items
+    ]
 
 
 def _some(chance: random.Random, names: Iterable[str], share: float) -> list[str]:
@@ -273,16 +287,35 @@ class _Drawer:
                 item |= maybe(0.15 * ("undo" in item), undo_failures=[1, 2])
                 item |= maybe(0.3 * ("undo" not in item), unique=[1])
                 item |= maybe(0.3 * ("unique" not in item), keyed=[1])
-            case "gather" | "first" | "within" | "group" | "series" | "as_completed" | "collect" | "finally":
-                inner = ["step"] * 9 + ["nested", "idle", "stream", "progress", "fail", "delay", "back_off"]
+            case _ if do in BRANCHING:
+                inner = ["step"] * 9 + [
+                    "nested",
+                    "idle",
+                    "stream",
+                    "progress",
+                    "fail",
+                    "delay",
+                    "back_off",
+                    "give",
+                ]
                 inner += ["wait", "call", "sleep", "callback", "spend", "inbox"] * (depth < 2)
                 together = (
                     "collect" if do == "collect" else "gather"
                 )  # a caught `gather` leaves a step behind
                 inner += ["series", "series", together, "first", "within"] * (depth == 0 and "." not in place)
-                item["items"] = [self.item(chance.choice(inner), f"{place}.{n}", depth) for n in range(2)]
-                item |= maybe(do in ("first", "within"), timeout=[1, 2, 3])
+                count = 4 if do == "pool" else 2
+                item["items"] = [self.item(chance.choice(inner), f"{place}.{n}", depth) for n in range(count)]
+                if do in ("outlast", "background"):  # a delay that the task does not let pass fails its run
+                    item["items"] = _without_delays(item["items"])
+                item |= maybe(do in ("first", "within", "outlast"), timeout=[1, 2, 3])
                 item |= maybe(0.5 * (do == "collect"), in_turn=[1])
+            case "give":
+                item["value"] = place
+            case "poll":
+                inner = ["sleep", *["call", "call", "wait"] * (depth < 2)]
+                item["items"] = [self.item(chance.choice(inner), f"{place}.0", depth)]
+                item["items"][0].pop("undo", None)
+                item |= maybe(1, timeout=[1, 2])
             case "nested":
                 inner = {"do": "step"} | maybe(1, seconds=[0, 1, 2])
                 item["items"] = [

@@ -164,6 +164,13 @@ def check_answers(outcome: Outcome, history: History) -> None:
             history.violate("a call gets the result of another", note, note.run)
 
 
+def check_numbered_steps(outcome: Outcome, history: History) -> None:
+    """A step that `ctx.unique_name` has named returns its own result."""
+    for note in history.notes["swapped"]:
+        if outcome.is_one_story(note.run) and not _has_changed(history, note.run):
+            history.violate("a step gets the result of another", note, note.run)
+
+
 def check_cleanups(outcome: Outcome, history: History) -> None:
     """A step in a `finally` block does not run when its task is suspended, or stopped by its worker."""
     allowed = {(note.run, note.name, note.epoch) for note in history.notes["may_clean"]}
@@ -257,7 +264,7 @@ def check_shown_output(outcome: Outcome, history: History) -> None:
             shown = Counter(tuple(each.value) for each in run.shown if tuple(each.value) in wanted)
             if twice := [value for value, count in shown.items() if count > 1]:
                 history.violate("a page shows output twice", twice, run_id)
-            if lost := sorted(wanted - shown.keys()):
+            if (lost := sorted(wanted - shown.keys())) and not _has_new_code(history, run_id):
                 history.violate("a page lacks output", lost, run_id)
 
 
@@ -337,14 +344,12 @@ def check_questions(outcome: Outcome, history: History) -> None:
 
 
 def _has_changed(history: History, run: str) -> bool:
-    """Whether a run's code took another way: by a new version, an error of a branch outside of steps, or a pause.
+    """Whether a run's code took another way: by a new version, or an error of a branch outside of steps."""
+    return _has_new_code(history, run) or history.counts[run, "note fails"] > 0
 
-    A branch that has paused the run ends at once at the next start, before the others of its race begin.
-    """
-    if any(note.run == run and note.is_in_race for note in history.notes["delays"]):
-        return True
-    versions = {note.version for note in history.notes["changes"] if note.run == run}
-    return len(versions) > 1 or history.counts[run, "note fails"] > 0
+
+def _has_new_code(history: History, run: str) -> bool:
+    return len({note.version for note in history.notes["changes"] if note.run == run}) > 1
 
 
 def check_secrets(outcome: Outcome, history: History) -> None:

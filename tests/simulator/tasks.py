@@ -15,11 +15,9 @@ from typing import Any
 
 from flowfabric import App, Context, PermanentError, SignalTimeout, StepFailed, SyncContext, distinct
 from flowfabric.contract.policies import StreamPolicy
-from flowfabric.deadlines import drop_error
+from tests.simulator.branching import Branching, Item, cut
 from tests.simulator.history import History
 from tests.simulator.loop import now, pause
-
-Item = dict[str, Any]
 
 MAX_RUNNING = {"capped": 2, "tenant": 1, "gated": 2, "threaded": 3}
 RATE, RATE_WINDOW_S = 2, 5
@@ -75,14 +73,6 @@ def app(version: int) -> App:
     return made
 
 
-def _cut(item: Item) -> list[Item]:
-    """Return the branches of an item that may cancel them."""
-    return [
-        each | {"may_be_cut": 1} | ({"items": _cut(each)} if "items" in each else {})
-        for each in item["items"]
-    ]
-
-
 def _give(name: str, value: Any) -> Item:
     return {"do": "give", "name": name, "value": value}
 
@@ -134,7 +124,7 @@ def blocking_undo_effect(*args: Any) -> None:
     _blocking(undo_effect(*args))
 
 
-class Interpreter:
+class Interpreter(Branching):
     """One start of a task function."""
 
     def __init__(self, ctx: Any, version: int, tenant: str, life: int) -> None:
@@ -183,7 +173,7 @@ class Interpreter:
             self.note("end")
 
     async def do(self, item: Item) -> Any:
-        if item["do"] in ("within", "again", "race"):
+        if item["do"] in ("within", "again", "race", "outlast"):
             self.note("limits")
         was_pausing = self.ctx._run.pause is not None
         try:
@@ -207,12 +197,6 @@ class Interpreter:
             )
             self.note("sees", name=item["name"], whole=repr(fields))
         return value
-
-    def _start(self, item: Item) -> asyncio.Task[Any]:
-        """Start a branch whose error may go unread."""
-        branch = asyncio.create_task(self.do(item))
-        branch.add_done_callback(drop_error)
-        return branch
 
     async def do_step(self, item: Item) -> Any:
         ctx, name = self.ctx, item["name"]
@@ -238,6 +222,8 @@ class Interpreter:
             if not item.get("catch"):
                 raise
             return self._see(item, failed, "failed")
+        if "unique" in item and not value.startswith(f"{name}#"):
+            self.note("swapped", name=name, value=value)
         if item.get("undo") == "after":
             await self._promise_undo(item)
         return value
@@ -257,57 +243,6 @@ class Interpreter:
         await _result(self.ctx.undo(own, function, *arguments, **renamed))
         self.note("promised", name=name)
 
-    async def do_gather(self, item: Item) -> Any:
-        """Return all results, and the order in which the steps among them ended."""
-        if self.is_plain:
-            return [await self.do(each) for each in item["items"]]
-        ended = []
-
-        async def branch(each: Item) -> Any:
-            value = await self.do(each)
-            if each["do"] == "step":
-                ended.append(each["name"])
-            return value
-
-        return [*await asyncio.gather(*map(branch, item["items"])), ended]
-
-    async def do_as_completed(self, item: Item) -> Any:
-        """Return the results in the order of their coming."""
-        if self.is_plain:
-            return await self.do_gather(item)
-        branches = [*map(self._start, item["items"])]
-        return [await each for each in asyncio.as_completed(branches)]
-
-    async def do_again(self, item: Item) -> Any:
-        """Give a step, wait or call a time limit, beside a step that outlasts it. If late, begin it or another."""
-        inner, *others = ({key: each[key] for key in each if key != "undo"} for each in _cut(item))
-        if self.is_plain:
-            return await self.do(inner)
-        beside = {"do": "step", "name": f"{item['name']}.beside", "seconds": item["timeout"] + 1}
-        busy = self._start(beside)
-        try:
-            async with asyncio.timeout(item["timeout"]):
-                value = ["in time", await self.do(inner)]
-        except TimeoutError:
-            value = ["again", await self.do(others[0] if others else inner)]
-        return [value, await busy]
-
-    async def do_collect(self, item: Item) -> Any:
-        """Let all branches end, one at a time if `in_turn`, and go on whatever has failed."""
-        if self.is_plain:
-            return await self.do_gather(item)
-        turn = asyncio.Semaphore(1 if item.get("in_turn") else 9)
-
-        async def branch(each: Item) -> Any:
-            async with turn:
-                return await self.do(each)
-
-        found = await asyncio.gather(*map(branch, item["items"]), return_exceptions=True)
-        for each in found:
-            if isinstance(each, BaseException) and not isinstance(each, StepFailed):
-                raise each
-        return ["failed" if isinstance(each, StepFailed) else each for each in found]
-
     async def do_finally(self, item: Item) -> Any:
         """Clean up with a step. It must not run because the task is suspended or stopped by its worker."""
         first, cleanup = item["items"][0], {"do": "step", "name": f"{item['name']}.cleanup", "seconds": 0}
@@ -325,7 +260,7 @@ class Interpreter:
     async def do_nested(self, item: Item) -> Any:
         """Do steps inside of a step."""
 
-        items = _cut(item) if item.get("timeout") else item["items"]
+        items = cut(item) if item.get("timeout") else item["items"]
         items = [each | {"depth": item.get("depth", 0) + 1} for each in items]
 
         async def outer() -> list[Any]:
@@ -362,46 +297,9 @@ class Interpreter:
     async def do_series(self, item: Item) -> Any:
         return [await self.do(each) for each in item["items"]]
 
-    async def do_race(self, item: Item) -> Any:
-        """Return the result of the first of several steps, or of all that came in time."""
-        if self.is_plain:
-            return await self.do_gather(item)
-        steps = [asyncio.create_task(self.do(each)) for each in _cut(item)]
-        until = asyncio.FIRST_COMPLETED if item["first"] else asyncio.ALL_COMPLETED
-        try:
-            done, _ = await asyncio.wait(steps, timeout=item.get("timeout"), return_when=until)
-            return [each.result() for each in steps if each in done]
-        finally:
-            for each in steps:
-                each.cancel()
-
-    async def do_first(self, item: Item) -> Any:
-        if self.is_plain:
-            return await self.do_gather(item)
-        branches = {f"branch{n}": self.do(each) for n, each in enumerate(_cut(item))}
-        return list(await self.ctx.first(item["name"], **branches, late=item["timeout"]))
-
-    async def do_within(self, item: Item) -> Any:
-        """Return the results of the steps that end within a time limit, one after the other."""
-        if self.is_plain:
-            return await self.do_gather(item)
-        values = []
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(item["timeout"]):
-                for each in _cut(item):
-                    values.append(await self.do(each))
-        return values
-
-    async def do_group(self, item: Item) -> Any:
-        if self.is_plain:
-            return await self.do_gather(item)
-        async with asyncio.TaskGroup() as group:
-            branches = [group.create_task(self.do(each)) for each in _cut(item)]
-        return [each.result() for each in branches]
-
     async def do_delay(self, item: Item) -> None:
         if History.current.count(self.ctx.execution_id, item["name"]) == 1:
-            self.note("delays", is_in_race="may_be_cut" in item)
+            self.note("delays")
             await _result(
                 self.ctx.wait_children() if "for_calls" in item else self.ctx.delay(item["seconds"])
             )

@@ -14,6 +14,7 @@ import pytest
 from flowfabric import App, Context, StepFailed, SyncContext, TaskFailed
 from flowfabric.contract.attempt import AttemptReadLog
 from flowfabric.testing import Lab
+from flowfabric.worker import calls
 from flowfabric.worker.history import read_history
 from flowfabric.worker.history_check import play
 
@@ -195,6 +196,43 @@ async def test_a_loop_polls_beside_one_call(ff: Lab) -> None:
     assert called == {"elsewhere": 1}
 
 
+async def test_a_call_that_loses_while_its_result_is_read_is_made_again(ff: Lab, monkeypatch: Any) -> None:
+    """Its wait has ended by then, and the next round must not take that name a second time."""
+    read = calls._result
+
+    async def read_slowly(*args: Any) -> Any:
+        called["read"] += 1
+        await asyncio.sleep(10 if called["read"] == 1 else 0)  # sleeps: by virtual time
+        return await read(*args)
+
+    async def body(ctx: Context) -> Any:
+        for number in range(9):
+            tick = ctx.step(f"tick {number}", work, f"tick {number}", 5) if number else "1s"
+            label, value = await ctx.first(f"poll {number}", done=ctx.call(elsewhere, seconds=2), tick=tick)
+            if label == "done":
+                return [number, value]
+        return None
+
+    monkeypatch.setattr(calls, "_result", read_slowly)
+    assert (await outcome(await start(ff, body)))[1] == "elsewhere"
+    assert called["elsewhere"] == 1
+
+
+async def test_an_error_without_a_pause_wins_at_each_start(ff: Lab) -> None:
+    """No choice is stored for it."""
+
+    async def refuses() -> None:
+        raise ValueError
+
+    async def body(ctx: Context) -> Any:
+        try:
+            return await ctx.first("race", refuses=refuses(), other=asyncio.sleep(0))
+        except ValueError:
+            return await ctx.step("after", work, "after", 1)
+
+    assert await outcome(await start(ff, body)) == "after"
+
+
 async def test_races_nest(ff: Lab) -> None:
     """A branch may be another `ctx.first`, which wins or is cancelled as a whole."""
 
@@ -241,6 +279,22 @@ async def test_a_loser_cleans_up_across_a_crash(ff: Lab) -> None:
     ff.crash_at("release")
     assert await outcome(await start(ff, body)) == ["quick", "quick"]
     assert called == {"quick": 1, "release": 2}
+
+
+async def test_a_branch_in_the_background_begins_at_each_start(ff: Lab) -> None:
+    """The handler's own stored step must not return before that: its steps would lose their numbers."""
+
+    async def body(ctx: Context) -> Any:
+        async def books() -> None:
+            await ctx.step(ctx.unique_name("book"), work, "a", 2)
+
+        branch = asyncio.create_task(books())
+        await ctx.step("own", work, "own", 1)
+        found = await ctx.step(ctx.unique_name("book"), work, "b", 3)
+        await branch
+        return found
+
+    assert await outcome(await start(ff, body)) == "b"
 
 
 @pytest.mark.parametrize("order", [("polls", "books"), ("books", "polls")])

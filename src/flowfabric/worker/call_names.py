@@ -33,6 +33,8 @@ class CallNames:
         """The called runs, by the keys of the waitpoints that hear of their ends."""
         self.by_key: dict[str, str] = {}
         """The names of the calls that have waited, by the same keys."""
+        self.ended: set[str] = set()
+        """The keys whose wait has ended in this start. A call that is cut off after that waits no second time."""
         self.result_bytes: int = 0
         """Of the results that were stored in this start."""
         self.large_bytes: int = 0

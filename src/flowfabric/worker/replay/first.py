@@ -44,12 +44,12 @@ class _Race:
         next_round = asyncio.get_running_loop().create_future()
         next_round.get_loop().call_soon(next_round.set_result, None)
         try:
-            return await branch
-        finally:
-            if (
-                not next_round.done()
-            ):  # it has awaited nothing, so the others have not got as far as they were
+            value = await branch
+            # Without a pause the others are not as far as they were. An error is not stored, and must win again.
+            if not next_round.done():
                 await self._catch_up()
+            return value
+        finally:
             if self.winner is None and self.stored in (None, label):
                 self.winner = label
                 # At once: a branch whose event came in the same turn must not take it, or a message would be lost.

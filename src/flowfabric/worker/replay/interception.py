@@ -46,6 +46,7 @@ def _create_task(
         if run.branches is None:
             run.branches = WeakKeyDictionary()
         run.branches[task] = asyncio.current_task(run.loop)
+        run.has_new_branch = True
     return task
 
 

@@ -163,6 +163,10 @@ class Sequencer:
             return self._is_loaded and not self._is_replaying
         if not is_own or not self._last_was_own or self._calls or self._next_waiter() is not None:
             return False
+        if self._run.has_new_branch:
+            return (
+                False  # it began before this event came, and the handler may cancel it or return afterwards
+            )
         upcoming = iter(self._expected.items())
         first, second = next(upcoming, None), next(upcoming, None)
         if first is None or first[0] != name or (second is not None and second[1].turn == turn):
@@ -412,6 +416,7 @@ class Sequencer:
             if await self._is_woken_within(patience_s):
                 return
         released = self._pop_turn(turn)
+        self._run.has_new_branch = False
         for name in missing:
             del self._expected[name]
         if turn is NEW:

@@ -1,0 +1,165 @@
+"""The items of a plan that have concurrent branches. A plain function does their parts one after the other."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Any
+
+from flowfabric import StepFailed
+from flowfabric.deadlines import drop_error
+
+Item = dict[str, Any]
+
+
+def cut(item: Item) -> list[Item]:
+    """Return the branches of an item that may cancel them."""
+    return [
+        each | {"may_be_cut": 1} | ({"items": cut(each)} if "items" in each else {}) for each in item["items"]
+    ]
+
+
+class Branching:
+    """A part of `tasks.Interpreter`, which has `ctx`, `is_plain` and `do`."""
+
+    def _start(self, item: Item) -> asyncio.Task[Any]:
+        """Start a branch whose error may go unread."""
+        branch = asyncio.create_task(self.do(item))
+        branch.add_done_callback(drop_error)
+        return branch
+
+    async def do_gather(self, item: Item) -> Any:
+        """Return all results, and the order in which the steps among them ended."""
+        if self.is_plain:
+            return [await self.do(each) for each in item["items"]]
+        ended = []
+
+        async def branch(each: Item) -> Any:
+            value = await self.do(each)
+            if each["do"] == "step":
+                ended.append(each["name"])
+            return value
+
+        return [*await asyncio.gather(*map(branch, item["items"])), ended]
+
+    async def do_as_completed(self, item: Item) -> Any:
+        """Return the results in the order of their coming."""
+        if self.is_plain:
+            return await self.do_gather(item)
+        branches = [*map(self._start, item["items"])]
+        return [await each for each in asyncio.as_completed(branches)]
+
+    async def do_again(self, item: Item) -> Any:
+        """Give a step, wait or call a time limit, beside a step that outlasts it. If late, begin it or another."""
+        inner, *others = ({key: each[key] for key in each if key != "undo"} for each in cut(item))
+        if self.is_plain:
+            return await self.do(inner)
+        beside = {"do": "step", "name": f"{item['name']}.beside", "seconds": item["timeout"] + 1}
+        busy = self._start(beside)
+        try:
+            async with asyncio.timeout(item["timeout"]):
+                value = ["in time", await self.do(inner)]
+        except TimeoutError:
+            value = ["again", await self.do(others[0] if others else inner)]
+        return [value, await busy]
+
+    async def do_collect(self, item: Item) -> Any:
+        """Let all branches end, one at a time if `in_turn`, and go on whatever has failed."""
+        if self.is_plain:
+            return await self.do_gather(item)
+        turn = asyncio.Semaphore(1 if item.get("in_turn") else 9)
+
+        async def branch(each: Item) -> Any:
+            async with turn:
+                return await self.do(each)
+
+        found = await asyncio.gather(*map(branch, item["items"]), return_exceptions=True)
+        for each in found:
+            if isinstance(each, BaseException) and not isinstance(each, StepFailed):
+                raise each
+        return ["failed" if isinstance(each, StepFailed) else each for each in found]
+
+    async def do_race(self, item: Item) -> Any:
+        """Return the result of the first of several steps, or of all that came in time."""
+        if self.is_plain:
+            return await self.do_gather(item)
+        steps = [asyncio.create_task(self.do(each)) for each in cut(item)]
+        until = asyncio.FIRST_COMPLETED if item["first"] else asyncio.ALL_COMPLETED
+        try:
+            done, _ = await asyncio.wait(steps, timeout=item.get("timeout"), return_when=until)
+            return [each.result() for each in steps if each in done]
+        finally:
+            for each in steps:
+                each.cancel()
+
+    async def do_first(self, item: Item) -> Any:
+        if self.is_plain:
+            return await self.do_gather(item)
+        branches = {f"branch{n}": self.do(each) for n, each in enumerate(cut(item))}
+        return list(await self.ctx.first(item["name"], **branches, late=item["timeout"]))
+
+    async def do_within(self, item: Item) -> Any:
+        """Return the results of the steps that end within a time limit, one after the other."""
+        if self.is_plain:
+            return await self.do_gather(item)
+        values = []
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(item["timeout"]):
+                for each in cut(item):
+                    values.append(await self.do(each))
+        return values
+
+    async def do_group(self, item: Item) -> Any:
+        if self.is_plain:
+            return await self.do_gather(item)
+        async with asyncio.TaskGroup() as group:
+            branches = [group.create_task(self.do(each)) for each in cut(item)]
+        return [each.result() for each in branches]
+
+    async def do_poll(self, item: Item) -> Any:
+        """Race one wait or call against a tick, in several rounds. It goes on from round to round."""
+        (inner,) = cut(item)
+        for number in range(3 * (not self.is_plain)):
+            label, value = await self.ctx.first(
+                f"{item['name']}.{number}", done=self.do(inner), tick=item["timeout"]
+            )
+            if label == "done":
+                return [number, value]
+        return [3, await self.do(inner)]
+
+    async def do_outlast(self, item: Item) -> Any:
+        """Let the first item go on past a time limit, and do the second one meanwhile if it is late."""
+        if self.is_plain:
+            return await self.do_gather(item)
+        slow, meanwhile = item["items"]
+        branch = self._start(slow)
+        try:
+            done, _ = await asyncio.wait([branch], timeout=item["timeout"])
+            return [None if done else await self.do(meanwhile), await branch]
+        finally:
+            branch.cancel()
+
+    async def do_background(self, item: Item) -> Any:
+        """Do the first item for as long as the second one takes."""
+        if self.is_plain:
+            return await self.do_gather(item)
+        branch = self._start(cut(item)[0])
+        try:
+            return [await self.do(item["items"][1])]
+        finally:
+            branch.cancel()
+
+    async def do_pool(self, item: Item) -> Any:
+        """Return the results that each of two consumers of a queue has got."""
+        if self.is_plain:
+            return await self.do_gather(item)
+        queue = asyncio.Queue()
+        for each in cut(item):
+            queue.put_nowait(each)
+
+        async def consume() -> list[Any]:
+            return [await self.do(queue.get_nowait()) for _ in iter(queue.empty, True)]
+
+        async with asyncio.TaskGroup() as group:
+            consumers = [group.create_task(consume()) for _ in range(2)]
+        return [each.result() for each in consumers]
