@@ -45,8 +45,8 @@ def call_later(view: View, command: FlowCall, child_id: ExecutionId) -> FlowCall
 
 
 def _note(subject: Subject, command: FlowCall) -> None:
-    has_failed = subject.is_ended and not subject.has_succeeded
-    if subject.relations.undo_at_ms is None and not subject.relations.undoing and not has_failed:
+    """Note it also for a caller that has just failed: the run below may succeed before that end reaches it."""
+    if subject.relations.undo_at_ms is None and not subject.relations.undoing:
         subject.relate(undo_at_ms=0)
         subject.store(UNDO_KEY, _ENCODE(command))
 
