@@ -281,15 +281,25 @@ async def test_a_loser_cleans_up_across_a_crash(ff: Lab) -> None:
     assert called == {"quick": 1, "release": 2}
 
 
-async def test_a_branch_in_the_background_begins_at_each_start(ff: Lab) -> None:
-    """The handler's own stored step must not return before that: its steps would lose their numbers."""
+@pytest.mark.parametrize("own", ["step", "sleep", "flush", "undo"])
+async def test_a_branch_in_the_background_begins_at_each_start(ff: Lab, own: str) -> None:
+    """The handler's own call must not return before that, or the steps of both swap their numbers."""
 
     async def body(ctx: Context) -> Any:
         async def books() -> None:
             await ctx.step(ctx.unique_name("book"), work, "a", 2)
 
         branch = asyncio.create_task(books())
-        await ctx.step("own", work, "own", 1)
+        match own:
+            case "step":
+                await ctx.step("own", work, "own", 1)
+            case "sleep":
+                await ctx.sleep("own", 0)
+            case "flush":
+                await ctx.stream("own")
+                await ctx.flush()
+            case _:
+                await ctx.undo("own", print)
         found = await ctx.step(ctx.unique_name("book"), work, "b", 3)
         await branch
         return found

@@ -46,8 +46,13 @@ def _create_task(
         if run.branches is None:
             run.branches = WeakKeyDictionary()
         run.branches[task] = asyncio.current_task(run.loop)
-        run.has_new_branch = True
+        run.new_branches += 1
+        run.loop.call_soon(_has_begun, run)  # just after the task's first round
     return task
+
+
+def _has_begun(run: Attempt) -> None:
+    run.new_branches -= 1
 
 
 def _set_timer(schedule: Schedule, /, *args: Any, **options: Any) -> asyncio.TimerHandle:

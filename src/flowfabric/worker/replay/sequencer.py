@@ -163,7 +163,7 @@ class Sequencer:
             return self._is_loaded and not self._is_replaying
         if not is_own or not self._last_was_own or self._calls or self._next_waiter() is not None:
             return False
-        if self._run.has_new_branch:
+        if self._run.new_branches:
             return (
                 False  # it began before this event came, and the handler may cancel it or return afterwards
             )
@@ -245,6 +245,8 @@ class Sequencer:
         _IS_INSTANT.set(True)
         try:
             value = await call
+            if self._run.new_branches:  # they have begun meanwhile at a start where the call took time
+                await asyncio.sleep(0)
         except BaseException:
             released.cancel()
             raise
@@ -416,7 +418,6 @@ class Sequencer:
             if await self._is_woken_within(patience_s):
                 return
         released = self._pop_turn(turn)
-        self._run.has_new_branch = False
         for name in missing:
             del self._expected[name]
         if turn is NEW:
