@@ -305,6 +305,11 @@ class _Drawer:
                 inner += ["series", "series", together, "first", "within"] * (depth == 0 and "." not in place)
                 count = 4 if do == "pool" else 2
                 item["items"] = [self.item(chance.choice(inner), f"{place}.{n}", depth) for n in range(count)]
+                if do == "background" and chance.random() < 0.5:  # both take numbered names
+                    step = {"do": "step", "unique": 1} | maybe(1, seconds=[0, 1])
+                    own = [item["items"][1], step | {"name": f"step{place}.3"}]
+                    series = {"do": "series", "name": f"series{place}.4", "items": own}
+                    item["items"] = [step | {"name": f"step{place}.2"}, series]
                 if do in ("outlast", "background"):  # a delay that the task does not let pass fails its run
                     item["items"] = _without_delays(item["items"])
                 item |= maybe(do in ("first", "within", "outlast"), timeout=[1, 2, 3])

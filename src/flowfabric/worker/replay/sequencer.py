@@ -163,10 +163,8 @@ class Sequencer:
             return self._is_loaded and not self._is_replaying
         if not is_own or not self._last_was_own or self._calls or self._next_waiter() is not None:
             return False
-        if self._run.new_branches:
-            return (
-                False  # it began before this event came, and the handler may cancel it or return afterwards
-            )
+        if self._run.new_branches:  # they began before this event came, and may take names
+            return False
         upcoming = iter(self._expected.items())
         first, second = next(upcoming, None), next(upcoming, None)
         if first is None or first[0] != name or (second is not None and second[1].turn == turn):
