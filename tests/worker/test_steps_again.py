@@ -34,6 +34,23 @@ async def succeeds() -> int:
     return ran["pay"]
 
 
+@app.task(retries=1, backoff="1s")
+async def fails_beside_a_write(ctx: Context) -> int:
+    has_paid = asyncio.Event()
+
+    async def pay() -> int:
+        has_paid.set()
+        ran["pay"] += 1
+        return ran["pay"]
+
+    branch = asyncio.create_task(ctx.step("pay", pay))
+    if ctx.retry_count:
+        return await branch
+    await has_paid.wait()
+    branch.cancel()
+    raise ConnectionError
+
+
 async def fails() -> int:
     await succeeds()
     raise ConnectionError
@@ -140,6 +157,18 @@ async def impatient(ctx: Context) -> None:
     await busy
     ran[str(seen)] += 1
     await ctx.sleep("once more from the top", 100)
+
+
+async def test_a_step_that_is_cancelled_after_its_end_is_stored_before_the_failure(ff, monkeypatch) -> None:
+    """Its write is still under way when the task fails, and the next attempt must not pay again."""
+    store = ff.backend.step.store
+
+    async def store_slowly(command: Any) -> Any:
+        await asyncio.sleep(LIMIT_S)  # sleeps: by virtual time
+        return await store(command)
+
+    monkeypatch.setattr(ff.backend.step, "store", store_slowly)
+    assert await (await ff.submit(fails_beside_a_write)).result() == 1
 
 
 async def test_a_late_call_stays_late(ff) -> None:

@@ -18,6 +18,7 @@ from flowfabric.worker.replay.timers import Timer
 from flowfabric.worker.task_output import TaskLog
 
 _LIBRARY_FOLDERS: Final = {"site-packages", "dist-packages"}
+_FIRST: Final = "flowfabric.worker.replay.first"
 _STANDARD_LIBRARY: Final = PurePath(asyncio.__file__).parents[1]
 _WAITS_FOR_BRANCHES: Final = (
     *("asyncio.locks", "asyncio.queues", "asyncio.taskgroups", "asyncio.tasks", "asyncio.timeouts"),
@@ -49,7 +50,9 @@ def warn_if_cut_off(
     modules = map(_module_of, _frames_of(run.own_task))
     app = next((each for each in modules if not each.startswith("flowfabric.")), "").partition(".")[0]
     for task in (run.own_task, *branches):
-        if task not in waiting and (work := _work_of(task, app, has_waiting_branch=task in above)):
+        if task in waiting:
+            continue
+        if work := _work_of(task, app, is_main=task is run.own_task, has_waiting_branch=task in above):
             TaskLog(run).warning(
                 f"the branch at {work} stands still while the run waits for {name!r}: only steps go on beside a wait. "
                 "Make it a step, or use ctx.sleep"
@@ -57,11 +60,18 @@ def warn_if_cut_off(
             return
 
 
-def _work_of(task: Task, app: str, *, has_waiting_branch: bool) -> str:
+def _work_of(task: Task, app: str, *, is_main: bool, has_waiting_branch: bool) -> str:
     """Name the sleep, thread or library that the program's own code awaits in a task; empty for anything else."""
     frames = [*_frames_of(task)]
+    if (
+        not is_main
+        and frames
+        and _module_of(frames[0]).startswith("flowfabric.")
+        and _module_of(frames[0]) != _FIRST
+    ):
+        return ""  # a task of the engine, which may call the program's own stores
     last = max((at for at, frame in enumerate(frames) if _is_own(frame, app)), default=-1)
-    inner = [frame for frame in frames[last + 1 :] if _module_of(frame) != "flowfabric.worker.replay.first"]
+    inner = [frame for frame in frames[last + 1 :] if _module_of(frame) != _FIRST]
     if not inner or any(_module_of(frame).startswith("flowfabric.") for frame in inner):
         return ""
     module, place = _module_of(inner[0]), ""

@@ -341,6 +341,11 @@ class Sequencer:
             waiter.released.cancel()
         self._wake()
 
+    async def flush(self) -> None:
+        """Give the results of steps that were cancelled after their end a moment to be stored."""
+        if self._is_closed and self._pump is not None:
+            await asyncio.wait((self._pump,), timeout=PATIENCE_MAX_S)
+
     # Turns --------------------------------------------------------------------------------------------------------
 
     @property
