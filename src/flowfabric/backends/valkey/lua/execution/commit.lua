@@ -12,7 +12,7 @@
 -- What of a record says which index entries it had.
 local WAS = {
   'was_vector', 'was_attempt_id', 'was_ready', 'was_due', 'was_holder', 'was_lost', 'was_listed', 'was_since',
-  'was_history', 'was_done',
+  'was_history', 'was_done', 'was_done_at',
 }
 
 -- Everything is read and checked before the first write.
