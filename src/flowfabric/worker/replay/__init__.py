@@ -24,5 +24,5 @@ repeating itself.
 
 One private attribute of asyncio is read, in `failures.is_retrieved`. `timers.site_of` reads frames, because released
 journals name timers after the function that set them. `tests/worker/test_asyncio_internals.py` names the versions of
-Python on which both hold.
+Python on which both hold. `outside_steps` reads frames too, but only for its warnings.
 """

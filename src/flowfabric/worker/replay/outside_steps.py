@@ -22,9 +22,9 @@ _FIRST: Final = "flowfabric.worker.replay.first"
 _STANDARD_LIBRARY: Final = PurePath(asyncio.__file__).parents[1]
 _WAITS_FOR_BRANCHES: Final = (
     *("asyncio.locks", "asyncio.queues", "asyncio.taskgroups", "asyncio.tasks", "asyncio.timeouts"),
-    *("contextlib", "flowfabric."),
+    "contextlib",
 )
-"""Modules in which a branch waits for other branches or for the context, except in `asyncio.sleep`."""
+"""Modules in which a branch waits for other branches, except in `asyncio.sleep`."""
 
 Task = asyncio.Task[Any]
 
