@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import pytest
 
-from flowfabric import App, Context, StepFailed
+from flowfabric import App, Context, StepFailed, SyncContext
 from flowfabric.contract.step import StepDone
 from flowfabric.testing import Lab
 from flowfabric.worker.journal import Journal
@@ -62,3 +62,32 @@ def test_a_failure_that_is_kept_slowly(ff: Lab, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(Journal, "forget", forget_slowly)
     assert ff.submit(order).result() == "paid"
     assert tries == ["pay", "pay"]
+
+
+@app.task
+async def pay_or_bill(ctx: Context) -> str:
+    try:
+        way = await ctx.step("pay", pay)
+    except StepFailed:
+        way = "billed"
+    if not ctx.is_resumed:
+        await ctx.delay("1m")
+    return way
+
+
+@app.task
+def pay_or_bill_plainly(ctx: SyncContext) -> str:
+    try:
+        way = ctx.step("pay", lambda: asyncio.run(pay()))
+    except StepFailed:
+        way = "billed"
+    if not ctx.is_resumed:
+        ctx.delay("1m")
+    return way
+
+
+@pytest.mark.parametrize("task", [pay_or_bill, pay_or_bill_plainly])
+async def test_a_caught_failure_is_final_once_the_task_is_delayed(ff: Lab, task) -> None:
+    """A full budget delays a task in this way every few seconds."""
+    run = await ff.submit(task)
+    assert (await run.result(), tries) == ("billed", ["pay"])
