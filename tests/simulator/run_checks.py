@@ -151,14 +151,13 @@ WITHOUT_TIMERS = ("step", "wait", "call", "inbox", "spend", "first", "input", "m
 def check_values(outcome: Outcome, history: History) -> None:
     """A task gets the same values at each start."""
     latest: dict[tuple[str, str, int], Any] = {}
-    delayed = {(note.run, note.start) for note in history.notes["delays"]}
     for note in history.notes["got"]:
         was = latest.setdefault((note.run, note.name, note.life), note)
         if note.epoch < was.epoch:
             continue
         latest[note.run, note.name, note.life] = note
-        # A failure is final only once the task has gone on; else the next attempt tries again, as after a delay.
-        is_again = was.attempt != note.attempt or (was.run, was.start) in delayed or was.is_in_step
+        # A failure is final only once the task has gone on; else the next attempt tries again.
+        is_again = was.attempt != note.attempt or was.is_in_step
         is_open = "failed" in str(was.value) and is_again
         if was.value != note.value and not was.name.startswith(WITHOUT_TIMERS):
             is_open = is_open or not _has_gone_on(history, was)
@@ -176,10 +175,9 @@ def check_values(outcome: Outcome, history: History) -> None:
 def check_details(outcome: Outcome, history: History) -> None:
     """A failure or an answer has the same fields at each start of an attempt."""
     first: dict[tuple[str, str, int, int], Any] = {}
-    delayed = {note.run for note in history.notes["delays"]}
     for note in history.notes["sees"]:
         was = first.setdefault((note.run, note.name, note.life, note.attempt), note)
-        is_judged = outcome.is_one_story(note.run) and note.run not in delayed
+        is_judged = outcome.is_one_story(note.run)
         if was.whole != note.whole and is_judged and not _has_rerun_below(outcome, note.run):
             history.violate(
                 f"details change: {note.name.rstrip('m0123456789.')}", (was.whole, note.whole), note.run

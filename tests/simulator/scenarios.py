@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from tests.simulator.clients import ON_NAMESPACES, ON_RUNS
+from tests.simulator.cooperating import COOPERATING
 from tests.simulator.faults import FAULTS
 from tests.simulator.tasks import BUDGET, OPTIONS, PAID, RENAMED, Item
 
@@ -25,10 +26,11 @@ ITEMS = {
     **{"within": 1, "group": 1, "callback": 1, "delay": 1, "progress": 1, "back_off": 1},
     **{"as_completed": 1, "idle": 1, "again": 2, "collect": 1, "finally": 1, "nested": 2, "change": 2},
     **{"poll": 1, "outlast": 1, "background": 1, "pool": 1},
+    **dict.fromkeys(COOPERATING, 1),
 }
 BRANCHING = (
     *("gather", "first", "within", "group", "series", "as_completed", "collect", "finally"),
-    *("outlast", "background", "pool"),
+    *("outlast", "background", "pool", *COOPERATING),
 )
 FREQUENT = {
     "cancel": 5,
@@ -303,16 +305,18 @@ class _Drawer:
                     "collect" if do == "collect" else "gather"
                 )  # a caught `gather` leaves a step behind
                 inner += ["series", "series", together, "first", "within"] * (depth == 0 and "." not in place)
-                count = 4 if do == "pool" else 2
+                count = 4 if do in ("pool", "window") else 2
                 item["items"] = [self.item(chance.choice(inner), f"{place}.{n}", depth) for n in range(count)]
                 if do == "background" and chance.random() < 0.5:  # both take numbered names
                     step = {"do": "step", "unique": 1} | maybe(1, seconds=[0, 1])
                     own = [item["items"][1], step | {"name": f"step{place}.3"}]
                     series = {"do": "series", "name": f"series{place}.4", "items": own}
                     item["items"] = [step | {"name": f"step{place}.2"}, series]
-                if do in ("outlast", "background"):  # a delay that the task does not let pass fails its run
+                # A delay that the task does not let pass fails its run.
+                if do in ("outlast", "background", *COOPERATING):
                     item["items"] = _without_delays(item["items"])
-                item |= maybe(do in ("first", "within", "outlast"), timeout=[1, 2, 3])
+                item |= maybe(do in ("first", "within", "outlast", *COOPERATING), timeout=[1, 2, 3])
+                item |= maybe(0.5 * (do == "tidy"), by_first=[1])
                 item |= maybe(0.5 * (do == "collect"), in_turn=[1])
             case "give":
                 item["value"] = place

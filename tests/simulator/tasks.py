@@ -15,7 +15,8 @@ from typing import Any
 
 from flowfabric import App, Context, PermanentError, SignalTimeout, StepFailed, SyncContext, distinct
 from flowfabric.contract.policies import StreamPolicy
-from tests.simulator.branching import Branching, Item, cut
+from tests.simulator.branching import Item, cut
+from tests.simulator.cooperating import COOPERATING, Cooperating
 from tests.simulator.history import History
 from tests.simulator.loop import now, pause
 
@@ -124,7 +125,7 @@ def blocking_undo_effect(*args: Any) -> None:
     _blocking(undo_effect(*args))
 
 
-class Interpreter(Branching):
+class Interpreter(Cooperating):
     """One start of a task function."""
 
     def __init__(self, ctx: Any, version: int, tenant: str, life: int) -> None:
@@ -173,7 +174,9 @@ class Interpreter(Branching):
             self.note("end")
 
     async def do(self, item: Item) -> Any:
-        if item["do"] in ("within", "again", "race", "outlast"):
+        if self.is_plain and item["do"] in COOPERATING:
+            item = item | {"do": "series"}
+        if item["do"] in ("within", "again", "race", "outlast", *COOPERATING):
             self.note("limits")
         was_pausing = self.ctx._run.pause is not None
         try:
