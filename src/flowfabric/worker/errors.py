@@ -85,6 +85,14 @@ class Paused(BaseException):
 
 
 PauseRequested = Paused
+
+
+def is_pause(error: BaseException) -> bool:
+    """Say whether an exception is a pause, or a group of nothing else."""
+    parts = parts_of(error)
+    return all(map(is_pause, parts)) if parts else isinstance(error, Paused)
+
+
 """Its name inside the worker."""
 
 

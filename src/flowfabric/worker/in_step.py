@@ -26,6 +26,13 @@ class Scope(msgspec.Struct, eq=False):
     counts: dict[str, int] = {}
     """How often it has taken each name with a number."""
     has_failed: bool = False
+    is_paused: bool = False
+    """A part of it has met a pause of the run, so its outcome does not count."""
+
+    def raise_if_paused(self, pause: BaseException | None) -> None:
+        """Raise the pause that the function has caught, or got as a result of `gather`."""
+        if self.is_paused and pause is not None:
+            raise pause
 
 
 SCOPE: Final = ContextVar[Scope | None]("flowfabric_step", default=None)

@@ -21,7 +21,7 @@ from flowfabric.worker.steps import Steps
 
 async def step_key(steps: Steps, name: str, formerly: Sequence[str]) -> str:
     """Return the key of a step once it is stored."""
-    steps.run.check_open()
+    await steps.run.admit()
     if not isinstance(name, str):  # pyright: ignore[reportUnnecessaryIsInstance] -- not all check types
         raise Misuse(f"ctx.step_key takes the name of a step, not {name!r}")
     StepDone(name=name).check()

@@ -65,6 +65,8 @@ class OpenWaits:
         self._run: Final = steps.run
         self._open: dict[str, _Waiter] = {}
         self._considering: asyncio.Task[None] | None = None
+        self._idle: asyncio.Future[None] | None = None
+        self._is_closed: bool = False
 
     async def until_suspended(self, wait: OpenWait, runs_steps: Callable[[], bool]) -> PauseRequested | None:
         """Return how this start of the handler ends, once it only waits; None when it is time to look again."""
@@ -83,11 +85,23 @@ class OpenWaits:
 
     def consider(self) -> None:
         """See whether nothing but waits is left of the handler."""
-        if self._open and not self._steps.running and self._considering is None:
+        if self._steps.running:
+            return
+        if self._idle is not None:
+            self._idle.set_result(None)
+            self._idle = None
+        if self._open and self._considering is None and not self._is_closed:
             self._considering = asyncio.get_running_loop().create_task(self._consider())
+
+    async def until_idle(self) -> None:
+        """Return when nothing runs, or when its time is over: a step may wait for the current branch."""
+        if self._steps.running:
+            self._idle = self._idle or self._run.loop.create_future()
+            await asyncio.wait((self._idle,), timeout=limits.STEPS_FINISH_WITHIN_MS / 1_000)
 
     def close(self) -> None:
         """Wait no more: the handler has ended."""
+        self._is_closed = True
         for waiter in self._open.values():
             waiter.how.cancel()
 
@@ -126,7 +140,7 @@ class OpenWaits:
                 self._considering = None
                 return
         waits = tuple(self._open.values())
-        if not waits:
+        if not waits or self._run.is_leaving:
             self._considering = None
             return
         name = waits[0].wait.name
@@ -136,7 +150,9 @@ class OpenWaits:
         own, gathered = self._run.own_task, set[str]()
         if own is not None and all(waiter.task is not own for waiter in waits):
             gathered = _cancel_and_find_gathered(own, waits)
-        pause = self.suspend([waiter.wait for waiter in waits], gathered)
+        # A delayed branch has more to do, and the waits begin again with it.
+        pause = self._run.pause or self.suspend([waiter.wait for waiter in waits], gathered)
+        self._run.is_leaving = True
         for waiter in waits:
             if own is not None and waiter.task is not own:
                 # Others may take an exception for a result, as `gather(return_exceptions=True)` does, or not look.

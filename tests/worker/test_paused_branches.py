@@ -1,0 +1,159 @@
+"""A full budget or `ctx.delay` stops a branch. The steps that run finish, and the task goes on later."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from flowfabric import App, Client, Context, distinct
+from flowfabric.contract.states import PublicState
+
+app = App("branches")
+paid: list[int] = []
+NUMBERS = range(6)
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    paid.clear()
+    return app
+
+
+async def buy(ctx: Context, number: int) -> int:
+    paid.append(number)
+    await asyncio.sleep(1 + number % 2 * 10)  # sleeps: by virtual time
+    await ctx.stream(number)
+    await ctx.usage.report(tokens=10)
+    return number
+
+
+def buyers(ctx: Context) -> list:
+    """Return branches that take turns: a slow one still runs when a quick one meets the limit."""
+    turn = asyncio.Semaphore(2)
+
+    async def one(number: int) -> int:
+        async with turn:
+            return await ctx.step(f"buy {number}", buy, ctx, number)
+
+    return [*map(one, NUMBERS)]
+
+
+async def gathered(ctx: Context) -> list:
+    return await asyncio.gather(*buyers(ctx))
+
+
+async def collected(ctx: Context) -> list:
+    return [each + 0 for each in await asyncio.gather(*buyers(ctx), return_exceptions=True)]
+
+
+async def grouped(ctx: Context) -> list:
+    async with asyncio.TaskGroup() as group:
+        branches = [*map(group.create_task, buyers(ctx))]
+    return [each.result() for each in branches]
+
+
+async def waited(ctx: Context) -> list:
+    done, _ = await asyncio.wait(map(asyncio.create_task, buyers(ctx)))
+    return sorted(each.result() for each in done if each.exception() is None)
+
+
+async def queued(ctx: Context) -> list:
+    queue = asyncio.Queue()
+
+    async def produce(buyer) -> None:
+        queue.put_nowait(await buyer)
+
+    producers = [asyncio.create_task(produce(each)) for each in buyers(ctx)]
+    return sorted([await queue.get() for _ in producers])
+
+
+async def nested(ctx: Context) -> list:
+    async def outer() -> list:
+        found = await asyncio.gather(*buyers(ctx), return_exceptions=True)
+        return [each for each in found if not isinstance(each, BaseException)]
+
+    return await ctx.step("outer", outer)
+
+
+SHAPES = {each.__name__: each for each in (gathered, collected, grouped, waited, queued, nested)}
+
+
+@app.task(budget="tokens")
+async def shop(ctx: Context, shape: str) -> list:
+    return await SHAPES[shape](ctx)
+
+
+@pytest.mark.parametrize("how", ["wait", "ask"])
+@pytest.mark.parametrize("shape", SHAPES)
+async def test_branches_go_on_when_a_full_budget_is_raised(ff, shape, how) -> None:
+    budgets = Client(ff.backend).budgets
+    await budgets.set("tokens", {"tokens": 5}, on_hard_limit=how)
+    run = await ff.submit(shop, shape=shape)
+    await ff.advance(minutes=1)
+    assert paid == [0, 1]
+    assert await run.state is not PublicState.ACTIVE
+    await budgets.set("tokens", {"tokens": 100}, on_hard_limit=how)
+    if how == "ask":
+        await run.approve(by="anna")  # without a key, as there is one question
+    assert await run.result() == sorted(paid) == [*NUMBERS]
+    assert [each.used for each in await budgets.usage("tokens", by="kind")] == [{"tokens": 60}]
+
+
+async def delay_once(ctx: Context) -> None:
+    if not ctx.is_resumed:
+        await ctx.delay("1m")
+
+
+@app.task
+async def requests_later(ctx: Context) -> None:
+    async def request() -> None:
+        await delay_once(ctx)
+        await ctx.step("request", paid.append, 1)
+
+    await asyncio.gather(ctx.wait_for_signal("answer"), request())
+
+
+@app.task
+async def requests_in_the_background(ctx: Context) -> None:
+    async def request() -> None:
+        await delay_once(ctx)
+        await ctx.step("request", paid.append, 1)
+
+    branch = asyncio.create_task(request())
+    await ctx.wait_for_signal("answer")
+    await branch
+
+
+@app.task
+async def sends_links(ctx: Context) -> None:
+    async def tell(person: str, link: str) -> None:
+        await ctx.step("request", paid.append, 1)
+
+    await asyncio.gather(
+        ctx.wait_for_signal("answer", signers=distinct(1, people=["anna"], tell=tell)), delay_once(ctx)
+    )
+
+
+@pytest.mark.parametrize("task", [requests_later, requests_in_the_background, sends_links])
+async def test_a_wait_does_not_outlast_the_delay_of_another_branch(ff, task) -> None:
+    await ff.submit(task)
+    await ff.advance(minutes=2)
+    assert paid == [1]
+
+
+@app.task
+async def leaves_behind(ctx: Context) -> str:
+    branch = asyncio.create_task(ctx.delay("1m"))
+    await ctx.step("work", asyncio.sleep, 1)
+    branch.cancel()
+    with suppress(asyncio.CancelledError):
+        await branch
+    return "done"
+
+
+async def test_a_task_may_end_without_its_delayed_branch(ff) -> None:
+    began = ff.now()
+    assert await (await ff.submit(leaves_behind)).result() == "done"
+    assert ff.now() - began < 60
