@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 from typing import Any
 
-from flowfabric import StepFailed
+from flowfabric import Paused, StepFailed
 from flowfabric.deadlines import drop_error
+from tests.simulator.history import History
 
 Item = dict[str, Any]
 
@@ -75,6 +76,8 @@ class Branching:
 
         found = await asyncio.gather(*map(branch, item["items"]), return_exceptions=True)
         for each in found:
+            if isinstance(each, Paused):
+                History.current.violate("a pause is a result", item, self.ctx.execution_id)
             if isinstance(each, BaseException) and not isinstance(each, StepFailed):
                 raise each
         return ["failed" if isinstance(each, StepFailed) else each for each in found]

@@ -9,7 +9,7 @@ from typing import Any
 
 from tests.simulator.branching import Branching, Item, cut
 
-COOPERATING = ("shield", "generate", "handshake", "pipeline", "hedge", "window", "tick", "tidy", "wait_for")
+COOPERATING = ("shield", "generate", "handshake", "pipeline", "hedge", "window", "tick", "tidy", "limit_each")
 
 
 def _step(item: Item, suffix: object, seconds: int = 0) -> Item:
@@ -31,7 +31,7 @@ class Cooperating(Branching):
         finally:
             branch.cancel()
 
-    async def do_wait_for(self, item: Item) -> Any:
+    async def do_limit_each(self, item: Item) -> Any:
         """Give each item a time limit. Up to Python 3.11 `wait_for` makes a task of it."""
         values = []
         for each in cut(item):

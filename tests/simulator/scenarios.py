@@ -140,15 +140,6 @@ def _named(item: Item) -> Item:
     return {key: item[key] for key in item if key not in ("unique", "unnamed")} | inner
 
 
-def _without_delays(items: list[Item]) -> list[Item]:
-    return [
-        each
-        | ({"do": "idle"} if each["do"] == "delay" else {})
-        | ({"items": _without_delays(each["items"])} if "items" in each else {})
-        for each in items
-    ]
-
-
 def _some(chance: random.Random, names: Iterable[str], share: float) -> list[str]:
     return [name for name in names if chance.random() < share] or [chance.choice(list(names))]
 
@@ -203,6 +194,11 @@ class _Drawer:
         }
         if event["kind"] in PAID:
             event["plan"].insert(0, self.item("spend", "", 0))
+            if chance.random() < 0.6:  # a branch meets the limit
+                both = self.item(chance.choice(["collect", *BRANCHING]), "p", 0)
+                both["items"][chance.randrange(2)] = self.item("spend", "p.8", 0)
+                both["items"][0] = chance.choice([both["items"][0], self.item("spend", "p.9", 0)])
+                event["plan"].insert(1, both)
         if event["kind"] == "trimmed":
             event["plan"].insert(0, self.item("stream", "", 0))
         if chance.random() < 0.15:
@@ -312,9 +308,6 @@ class _Drawer:
                     own = [item["items"][1], step | {"name": f"step{place}.3"}]
                     series = {"do": "series", "name": f"series{place}.4", "items": own}
                     item["items"] = [step | {"name": f"step{place}.2"}, series]
-                # A delay that the task does not let pass fails its run.
-                if do in ("outlast", "background", *COOPERATING):
-                    item["items"] = _without_delays(item["items"])
                 item |= maybe(do in ("first", "within", "outlast", *COOPERATING), timeout=[1, 2, 3])
                 item |= maybe(0.5 * (do == "tidy"), by_first=[1])
                 item |= maybe(0.5 * (do == "collect"), in_turn=[1])

@@ -13,7 +13,7 @@ import inspect
 from collections.abc import Coroutine
 from typing import Any
 
-from flowfabric import App, Context, PermanentError, SignalTimeout, StepFailed, SyncContext, distinct
+from flowfabric import App, Context, Paused, PermanentError, SignalTimeout, StepFailed, SyncContext, distinct
 from flowfabric.contract.policies import StreamPolicy
 from tests.simulator.branching import Item, cut
 from tests.simulator.cooperating import COOPERATING, Cooperating
@@ -420,7 +420,9 @@ class Interpreter(Cooperating):
 
     async def do_stream(self, item: Item) -> None:
         may_repeat = "may_be_cut" in item or item.get("depth", 0) > 1
-        may_repeat |= self.ctx.is_in_step and "'delay'" in repr(self.plan)  # it cuts off the steps beside it
+        may_repeat |= self.ctx.is_in_step and "'delay'" in repr(
+            self.plan
+        )  # it cuts off steps with inner ones
         for number in range(item["count"]):
             await _result(self.ctx.stream([item["name"], number]))
             self.note("streamed", value=[item["name"], number], may_repeat=may_repeat)
@@ -433,7 +435,11 @@ class Interpreter(Cooperating):
         async def buy() -> int:
             await pause(item["seconds"])
             self.note("spending", tokens=tokens)
-            await _result((ctx.report_usage if self.is_plain else ctx.usage.report)(tokens=tokens))
+            try:
+                await _result((ctx.report_usage if self.is_plain else ctx.usage.report)(tokens=tokens))
+            except Paused:
+                History.current.violate("a pause cuts off a paid step", item, ctx.execution_id)
+                raise
             self.note("spent", tokens=tokens, name=item["name"])
             return tokens
 
