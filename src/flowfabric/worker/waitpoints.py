@@ -32,10 +32,11 @@ async def create_waitpoint(
     try:
         return await run.send(run.stores.suspension.create_waitpoint, command)
     except AboutChanged:
-        raise PermanentError(
-            f"{name!r} asks about something else than before the task started again, and nobody has decided "
-            "about that: have a step return what it is about, or give the wait a new name",
-            category=AboutChanged.code,
-        ) from None
+        with run.fatal_errors():
+            raise PermanentError(
+                f"{name!r} asks about something else than before the task started again, and nobody has decided "
+                "about that: have a step return what it is about, or give the wait a new name",
+                category=AboutChanged.code,
+            ) from None
     except (InvalidInput, NotSuspendable) as error:
         raise PermanentError(error.message, category=error.code) from error

@@ -118,9 +118,10 @@ async def _read_winner(steps: Steps, entry: str, branches: Mapping[str, object])
     stored = await steps.read(entry)
     winner = msgspec.json.decode(stored.payload.data, type=str) if stored is not None else None
     if winner is not None and winner not in branches:
-        raise PermanentError(
-            f"this run has chosen {winner!r} as the {entry}, and the code has no such branch any more: keep the "
-            "branch for runs under way",
-            category="choice_changed",
-        )
+        with steps.run.fatal_errors():
+            raise PermanentError(
+                f"this run has chosen {winner!r} as the {entry}, and the code has no such branch any more: keep the "
+                "branch for runs under way",
+                category="choice_changed",
+            )
     return winner

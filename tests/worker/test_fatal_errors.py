@@ -1,13 +1,15 @@
-"""A result that cannot be read is no failure of its step: `except Exception` takes no other way because of it."""
+"""A result that cannot be read or stored is no failure of its step: `except Exception` takes no other way for it."""
 
 from __future__ import annotations
 
 import asyncio
 import shutil
+from contextlib import suppress
 
 import pytest
 
 from flowfabric import App, Context, SyncContext, TaskFailed
+from flowfabric.contract import limits
 
 app = App("unreadable")
 done: list[str] = []
@@ -102,3 +104,45 @@ async def test_a_large_result_that_is_missing_is_waited_for(place, ff, task) -> 
     shutil.copytree(away, place, dirs_exist_ok=True)
     await run.result()
     assert done == ["charge"]
+
+
+@app.task
+async def asks(ctx: Context) -> None:
+    with suppress(Exception):
+        await ctx.wait_for_signal("ship", about=len(deployed))
+        return
+    await ctx.step("apologise", done.append, "apologise")
+
+
+@app.task
+async def chooses(ctx: Context) -> None:
+    with suppress(Exception):
+        await ctx.first("way", **{"new" if deployed else "old": 0})
+        await ctx.wait_for_signal("ship", about=0)
+        return
+    await ctx.step("apologise", done.append, "apologise")
+
+
+@pytest.mark.parametrize(("task", "category"), [(asks, "about_changed"), (chooses, "choice_changed")])
+async def test_new_code_that_contradicts_the_run_fails_it(ff, task, category) -> None:
+    run = await ff.submit(task)
+    await ff.advance(seconds=1)
+    deployed.append(True)
+    await run.approve(by="anna")
+    with pytest.raises(TaskFailed) as failed:
+        await run.result()
+    assert (failed.value.category, done) == (category, [])
+
+
+@app.task
+async def mails(ctx: Context) -> None:
+    for number in range(20):
+        with suppress(Exception):
+            await ctx.step(f"mail {number}", done.append, "mail")
+
+
+async def test_no_step_follows_one_that_found_no_room(ff, monkeypatch) -> None:
+    monkeypatch.setattr(limits, "STEPS_MAX", 5)
+    with pytest.raises(TaskFailed) as failed:
+        await (await ff.submit(mails)).result()
+    assert (failed.value.category, len(done)) == ("journal_full", 6)
