@@ -41,7 +41,9 @@ def _ms(options: dict[str, Any], name: str) -> Any:
 
 def check_resuming(outcome: Outcome, history: History) -> None:
     """`ctx.is_resumed` says whether the task has begun before in this attempt."""
-    for run_id, _, _, starts in _runs(outcome, history):
+    handed_back = {(note.run, note.start) for note in history.notes["cannot_read"]}
+    for run_id, _, _, all_starts in _runs(outcome, history):
+        starts = [note for note in all_starts if (run_id, note.start) not in handed_back]
         for at, note in enumerate(starts):
             if note.is_resumed != any(each.attempt_id == note.attempt_id for each in starts[:at]):
                 history.violate(f"is_resumed is {note.is_resumed}, and wrong", note, run_id)
@@ -118,11 +120,10 @@ def check_deadlines(outcome: Outcome, history: History) -> None:
 def check_tries(outcome: Outcome, history: History) -> None:
     """The next try of a step waits for its backoff, also over a suspension."""
     attempts = {(note.run, note.epoch): (note.attempt, note.life) for note in history.notes["start"]}
-    delayed = {note.run for note in history.notes["delays"]}  # a failure beside `ctx.delay` is not stored
     for failed in (
         history.notes["try_fails"] if outcome.is_clock_steady and not history.had(*BLURRING) else ()
     ):
-        if failed.backoff and failed.run not in delayed and outcome.is_one_story(failed.run):
+        if failed.backoff and outcome.is_one_story(failed.run):
             for note in history.notes["begin"]:
                 is_next = (note.run, note.name) == (failed.run, failed.name) and note.t > failed.t
                 is_early = is_next and note.t < failed.t + failed.backoff - CLOCKS_APART_MS / 1_000

@@ -139,6 +139,11 @@ async def payloads_away(cluster: Cluster, chance: random.Random, seconds: float)
     await _set_for(min(seconds, OUTAGE_MAX_S), cluster.payloads, is_away=True)
 
 
+async def payloads_missing(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    """Workers look for large values in a place that does not have them."""
+    await _set_for(seconds, cluster.payloads, missing_for=chance.choice(["worker", "worker0", "worker1"]))
+
+
 async def wrong_worker_clock(cluster: Cluster, chance: random.Random, seconds: float) -> None:
     machine = _any(chance, cluster.workers)
     if not machine.is_embedded or cluster.url:  # processes that share a file share a clock
@@ -194,7 +199,7 @@ ON_ANY_STORE: tuple[Cause, ...] = (
         slow_network,
         wrong_worker_clock,
         new_key,
-        payloads_away,
+        *(payloads_away, payloads_missing),
     ),
 )
 ON_SIMULATED_STORE: tuple[Cause, ...] = (

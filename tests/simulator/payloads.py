@@ -20,6 +20,8 @@ class Payloads:
 
     def __init__(self, setup: dict[str, Any]) -> None:
         self.is_away = False
+        self.missing_for = ""
+        """The beginning of the names of processes that find no file."""
         self._files: dict[str, tuple[bytes, float]] = {}
         self._keys = ""
         self.add_key()
@@ -50,7 +52,7 @@ class Payloads:
 
     async def read(self, path: str) -> AsyncIterator[bytes]:
         await self._reach()
-        if path not in self._files:
+        if path not in self._files or (self.missing_for and str(PROCESS.get()).startswith(self.missing_for)):
             raise FileNotFoundError(path)
         yield self._files[path][0]
 

@@ -49,11 +49,12 @@ FREQUENT = {
 }
 EXPOSED = {"deploy": [*RENAMED], "canary": ["careful", *RENAMED], "lossy_network": ["paid"]}
 """Tasks that a scenario with such a fault has more of."""
-FAULT_OF_SETUP = {
-    "versions": ("canary", 10),
-    "encrypted": ("new_key", 40),
-    "large_from": ("payloads_away", 40),
-}
+FAULTS_OF_SETUPS = (
+    ("versions", "canary", 10),
+    ("encrypted", "new_key", 40),
+    ("large_from", "payloads_away", 40),
+    ("large_from", "payloads_missing", 40),
+)
 """A scenario with such a setup has this fault, within so many seconds."""
 MOMENTS = ("start", "start", "end", "end", "end", "did", "begin", "returns", "got", "undoing")
 """Notes of a task that an operator's action may follow."""
@@ -99,12 +100,12 @@ def draw(seed: str) -> list[Event]:
         (0.3, {"on_hard_limit": chance.choice(["fail", "ask"])}),
         (0.2, chance.choice([{"per": "tenant"}, {"reset_interval_ms": 10_000}])),
         (0.15, {"encrypted": True}),
-        (0.15, {"large_from": chance.choice([8, 100])}),
+        (0.2, {"large_from": chance.choice([8, 100])}),
     ]
     events += [{"act": "set_up", **setup} for share, setup in setups if chance.random() < share]
     if any(each.get("on_hard_limit") == "ask" for each in events):
         events.append(_on_namespace(chance, ["review"], "default"))
-    for setup, (fault, within_s) in FAULT_OF_SETUP.items():
+    for setup, fault, within_s in FAULTS_OF_SETUPS:
         if any(setup in each for each in events):
             event = {"act": "fault", "fault": fault, "t": chance.randrange(within_s), "x": 0}
             events.append(event | {"seconds": chance.choice([0.2, 3, 8])})

@@ -179,6 +179,14 @@ def check_cleanups(outcome: Outcome, history: History) -> None:
             history.violate("a task cleans up too early", note, note.run)
 
 
+def check_unreadable(outcome: Outcome, history: History) -> None:
+    """A start that could not read a value neither completes nor fails its run: that is left to another worker."""
+    starts = {(note.run, note.epoch) for note in history.notes["cannot_read"]}
+    for command in history.requested("execution.complete", "execution.fail") if starts else ():
+        if command.fence and (command.execution_id, command.fence.lease_epoch) in starts:
+            history.violate("a run ends of a missing value", command, command.execution_id)
+
+
 def check_timeouts(outcome: Outcome, history: History) -> None:
     """A wait does not time out early, nor if its answer was acknowledged in time."""
     began: dict[tuple[str, str, int], Any] = {}

@@ -14,6 +14,7 @@ from collections.abc import Coroutine
 from typing import Any
 
 from flowfabric import App, Context, Paused, PermanentError, SignalTimeout, StepFailed, SyncContext, distinct
+from flowfabric.contract.errors import Corrupt
 from flowfabric.contract.policies import StreamPolicy
 from tests.simulator.branching import Item, cut
 from tests.simulator.cooperating import COOPERATING, Cooperating
@@ -131,6 +132,8 @@ class Interpreter(Cooperating):
     def __init__(self, ctx: Any, version: int, tenant: str, life: int) -> None:
         self.ctx, self.version, self.tenant, self.life = ctx, version, tenant, life
         self.is_plain = isinstance(ctx, SyncContext)
+        self.is_misled = False
+        """A value could not be read. The outcome of this start must not count."""
         self.plan: list[Item] = []
         self.rest: list[Item] = []
         self.about = {
@@ -145,7 +148,8 @@ class Interpreter(Cooperating):
         }
 
     def note(self, event: str, **fields: Any) -> None:
-        History.current.note(event, self.ctx.execution_id, **self.about, **fields)
+        if not (self.is_misled and event in ("got", "sees", "returns", "raises", "answered")):
+            History.current.note(event, self.ctx.execution_id, **self.about, **fields)
 
     async def run(self, plan: list[Item]) -> list[Any]:
         ctx = self.ctx
@@ -181,6 +185,12 @@ class Interpreter(Cooperating):
         was_pausing = self.ctx._run.pause is not None
         try:
             value = await getattr(self, f"do_{item['do']}")(item)
+        except Corrupt:
+            self.note("cannot_read", name=item["name"])
+            self.is_misled = True
+            if not item.get("catch"):
+                raise
+            return "failed"
         except BaseException:
             pause = self.ctx._run.pause
             if item["do"] in ("wait", "inbox", "callback") and pause and pause.suspend and not was_pausing:
@@ -302,7 +312,6 @@ class Interpreter(Cooperating):
 
     async def do_delay(self, item: Item) -> None:
         if History.current.count(self.ctx.execution_id, item["name"]) == 1:
-            self.note("delays")
             await _result(
                 self.ctx.wait_children() if "for_calls" in item else self.ctx.delay(item["seconds"])
             )
