@@ -91,3 +91,21 @@ async def test_a_caught_failure_is_final_once_the_task_is_delayed(ff: Lab, task)
     """A full budget delays a task in this way every few seconds."""
     run = await ff.submit(task)
     assert (await run.result(), tries) == ("billed", ["pay"])
+
+
+async def leak_a_cancel() -> None:
+    """Await something that a library has cancelled, as connection pools do."""
+    tries.append("leak")
+    (connection := asyncio.get_running_loop().create_future()).cancel()
+    await connection
+
+
+@app.task
+async def collects_a_leak(ctx: Context) -> str:
+    (found,) = await asyncio.gather(ctx.step("fetch", leak_a_cancel), return_exceptions=True)
+    await ctx.sleep("pause", "1m")
+    return type(found).__name__
+
+
+async def test_a_cancel_from_inside_of_a_step_is_its_failure(ff: Lab) -> None:
+    assert (await (await ff.submit(collects_a_leak)).result(), tries) == ("StepFailed", ["leak"])

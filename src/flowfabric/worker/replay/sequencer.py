@@ -21,7 +21,7 @@ from flowfabric.contract.relations import called_by
 from flowfabric.contract.step import StepDone, StepInfo
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.replay.timers import Site, Timer, TimerId, entry_of, timers_in
-from flowfabric.worker.step_records import is_given_up
+from flowfabric.worker.step_records import is_budget_question, is_given_up
 
 if TYPE_CHECKING:
     from flowfabric.worker.steps import Steps
@@ -190,6 +190,11 @@ class Sequencer:
             self._is_sequential = False
             turn = NEW if entry is None else (0, entry.turn[1] - 1, sys.maxsize)
             await self._enqueue(turn, 0, "", is_own=False, is_call=False)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether an earlier start got further than this one is."""
+        return any(isinstance(name, str) and not is_budget_question(name) for name in self._expected)
 
     def overtaken_by(self, name: str) -> str | None:
         """Return the later stored event that a concurrent handler got while it had not requested this one."""

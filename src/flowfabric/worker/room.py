@@ -1,0 +1,62 @@
+"""Room in budgets for new work. A refusal is stored like the failure of a step, so later starts take the same way."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from typing import Final
+
+from flowfabric.contract.step import short_name
+from flowfabric.worker.errors import PermanentError
+from flowfabric.worker.in_step import is_in_step
+from flowfabric.worker.step_records import failure_in
+from flowfabric.worker.steps import Steps
+
+Check = Callable[[], Awaitable[None]]
+"""Returns when there is room. Until then it follows the budget's `on_hard_limit`."""
+
+RESERVATIONS: Final[ContextVar[tuple[Check, ...]]] = ContextVar("flowfabric_reservations", default=())
+"""Of the enclosing `ctx.reserve` blocks. A replay may have entered one without room."""
+
+
+def may_lack_room(steps: Steps, name: str) -> bool:
+    """Say whether a step needs `find_room`."""
+    kept = steps.journal.kept
+    is_limited = steps.run.find_room is not None or bool(RESERVATIONS.get())
+    return is_limited or kept is None or _entry_of(steps, name) in kept.steps
+
+
+async def find_room(steps: Steps, name: str) -> None:
+    """Begin no step past the limit of a budget. A stored one needs no room."""
+
+    async def check() -> None:
+        if str(name) not in (await steps.journal.read()).steps:
+            for reserve in RESERVATIONS.get():
+                await reserve()
+            if steps.run.find_room is not None:
+                await steps.run.find_room()
+
+    await unless_refused(steps, name, check)
+
+
+async def unless_refused(steps: Steps, name: str, check: Check) -> None:
+    """Check for room, or raise the refusal that an earlier start got under this name."""
+    if is_in_step():  # the step's own outcome is stored
+        return await check()
+    entry, refusal = _entry_of(steps, name), None
+    if entry not in (await steps.journal.read()).steps:
+        try:
+            return await check()
+        except PermanentError as error:
+            refusal = error
+    steps.refusals[str(name)] += 1
+    if (known := await steps.begin(entry)) is not None:
+        failure_in(known).reraise()
+    assert refusal is not None, "it is stored, or new"
+    failed = await steps.fail(entry, steps.now_ms(), refusal)
+    failed.__cause__ = refusal
+    failed.reraise()
+
+
+def _entry_of(steps: Steps, name: object) -> str:
+    return f"{short_name(str(name))}: no room {steps.refusals[str(name)] + 1}"

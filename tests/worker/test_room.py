@@ -1,0 +1,125 @@
+"""A budget changes while a run waits. The run goes on the way that it took before."""
+
+from __future__ import annotations
+
+import pytest
+
+from flowfabric import App, BudgetExhausted, Client, Context, SyncContext
+
+app = App("room")
+paid: list[str] = []
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    paid.clear()
+    return app
+
+
+async def buy(ctx: Context, name: str) -> str:
+    paid.append(name)
+    await ctx.usage.report(tokens=10)
+    return name
+
+
+def buy_plainly(ctx: SyncContext, name: str) -> str:
+    paid.append(name)
+    ctx.report_usage(tokens=10)
+    return name
+
+
+@app.task(budget="tokens")
+async def drafts(ctx: Context, reserves: bool) -> str:
+    try:
+        if reserves:
+            async with ctx.reserve(tokens=10):
+                way = await ctx.step("draft", buy, ctx, "draft")
+        else:
+            await ctx.usage.report(tokens=0 if ctx.is_resumed else 10)
+            way = await ctx.step("draft", buy, ctx, "draft")
+    except BudgetExhausted as error:
+        way = error.category
+    await ctx.wait_for_signal("review")
+    return way
+
+
+@app.task(budget="tokens")
+def drafts_plainly(ctx: SyncContext, reserves: bool) -> str:
+    try:
+        if reserves:
+            with ctx.reserve(tokens=10):
+                way = ctx.step("draft", buy_plainly, ctx, "draft")
+        else:
+            ctx.report_usage(tokens=0 if ctx.is_resumed else 10)
+            way = ctx.step("draft", buy_plainly, ctx, "draft")
+    except BudgetExhausted as error:
+        way = error.category
+    ctx.wait_for_signal("review")
+    return way
+
+
+async def begin(ff, task, tokens: int, how: str, **arguments):
+    await Client(ff.backend).budgets.set("tokens", {"tokens": tokens}, on_hard_limit=how)
+    run = await ff.submit(task, **arguments)
+    await ff.advance(seconds=1)
+    return run
+
+
+async def raise_limit(ff) -> None:
+    await Client(ff.backend).budgets.set("tokens", {"tokens": 100}, on_hard_limit="fail")
+
+
+@pytest.mark.parametrize("reserves", [False, True])
+@pytest.mark.parametrize("task", [drafts, drafts_plainly])
+async def test_a_caught_refusal_is_final(ff, task, reserves) -> None:
+    run = await begin(ff, task, 5, "fail", reserves=reserves)
+    await raise_limit(ff)
+    await run.signal("review")
+    assert (await run.result(), paid) == ("budget_exhausted", [])
+
+
+@pytest.mark.parametrize("how", ["fail", "wait", "ask"])
+@pytest.mark.parametrize("task", [drafts, drafts_plainly])
+async def test_a_finished_step_needs_no_reservation(ff, task, how) -> None:
+    run = await begin(ff, task, 15, how, reserves=True)
+    await run.signal("review")
+    await ff.advance(seconds=1)
+    assert (await run.state, await run.result(), paid) == ("completed", "draft", ["draft"])
+
+
+@app.task(budget="tokens")
+async def goes_on_in_a_block(ctx: Context) -> None:
+    async with ctx.reserve(tokens=10):
+        await ctx.step("draft", buy, ctx, "draft")
+        await ctx.wait_for_signal("review")
+        await ctx.step("final", buy, ctx, "final")
+
+
+async def test_a_new_step_needs_the_reservation_that_a_replay_did_not_get(ff) -> None:
+    run = await begin(ff, goes_on_in_a_block, 15, "wait")
+    await run.signal("review")
+    await ff.advance(seconds=30)
+    assert paid == ["draft"]
+    await raise_limit(ff)
+    await run.result()
+    assert paid == ["draft", "final"]
+
+
+@app.task(budget="tokens")
+async def tries_again(ctx: Context) -> int:
+    await ctx.step("first", buy, ctx, "first")
+    for number in range(3):
+        try:
+            await ctx.step("second", buy, ctx, "second")
+        except BudgetExhausted:
+            await ctx.wait_for_signal(f"raised {number}")
+        else:
+            return number
+    raise AssertionError("there is room by now")
+
+
+async def test_a_refused_step_may_be_begun_again(ff) -> None:
+    run = await begin(ff, tries_again, 5, "fail")
+    await raise_limit(ff)
+    await run.signal("raised 0")
+    assert (await run.result(), paid) == (1, ["first", "second"])
