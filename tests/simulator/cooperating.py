@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
 
+from flowfabric import StepFailed
 from tests.simulator.branching import Branching, Item, cut
 
 COOPERATING = ("shield", "generate", "handshake", "pipeline", "hedge", "window", "tick", "tidy", "limit_each")
@@ -18,6 +19,16 @@ def _step(item: Item, suffix: object, seconds: int = 0) -> Item:
 
 class Cooperating(Branching):
     """A part of `tasks.Interpreter`. Plain functions do not come here."""
+
+    async def do_try(self, item: Item) -> Any:
+        """Go on if steps of the item have failed."""
+        try:
+            value = await self.do(cut(item)[0])
+        except* StepFailed as failed:
+            if "gather" in repr(item) or "as_completed" in repr(item):
+                self.note("leaves_behind")
+            value = ["failed", len(failed.exceptions)]
+        return value
 
     async def do_shield(self, item: Item) -> Any:
         """Shield the first item from a time limit, and do the second one meanwhile if it is late."""

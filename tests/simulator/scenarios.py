@@ -27,6 +27,7 @@ ITEMS = {
     **{"as_completed": 1, "idle": 1, "again": 2, "collect": 1, "finally": 1, "nested": 2, "change": 2},
     **{"poll": 1, "outlast": 1, "background": 1, "pool": 1},
     **dict.fromkeys(COOPERATING, 1),
+    "try": 25,
 }
 BRANCHING = (
     *("gather", "first", "within", "group", "series", "as_completed", "collect", "finally"),
@@ -71,6 +72,8 @@ def draw(seed: str) -> list[Event]:
     for fault, exposed in EXPOSED.items():
         if any(each["fault"] == fault for each in faults):
             kinds += exposed * (1 + len(kinds) // 2)
+    at_limit = chance.choice(["wait", "wait", "wait", "fail", "ask"])
+    kinds += PAID * (at_limit != "wait")
     events: list[Event] = []
     for number in range(SUBMISSIONS):
         drawer = _Drawer(random.Random(f"{seed}/run/{number}"), kinds, items)
@@ -97,7 +100,7 @@ def draw(seed: str) -> list[Event]:
             0.2,
             {"result_bytes": chance.choice([0, 100])},
         ),  # larger results of calls are not kept with the steps
-        (0.3, {"on_hard_limit": chance.choice(["fail", "ask"])}),
+        (at_limit != "wait", {"on_hard_limit": at_limit}),
         (0.2, chance.choice([{"per": "tenant"}, {"reset_interval_ms": 10_000}])),
         (0.15, {"encrypted": True}),
         (0.2, {"large_from": chance.choice([8, 100])}),
@@ -200,6 +203,8 @@ class _Drawer:
                 both["items"][chance.randrange(2)] = self.item("spend", "p.8", 0)
                 both["items"][0] = chance.choice([both["items"][0], self.item("spend", "p.9", 0)])
                 event["plan"].insert(1, both)
+            else:  # the budget changes meanwhile
+                event["plan"].insert(1, self.item("sleep", "p", 0))
         if event["kind"] == "trimmed":
             event["plan"].insert(0, self.item("stream", "", 0))
         if chance.random() < 0.15:
@@ -282,6 +287,7 @@ class _Drawer:
                 item |= maybe(
                     0.3 * ("retries" in item), failures=[1, 4, 5], catch=[0, 1]
                 )  # 4 use up its tries
+                item |= maybe(0.2 * ("failures" in item), leaks=[1])
                 item |= maybe(0.03, is_refused=[1], catch=[0, 1, 1])
                 item |= maybe(0.15 * ("undo" in item), undo_failures=[1, 2])
                 item |= maybe(0.3 * ("undo" not in item), unique=[1])
@@ -312,6 +318,13 @@ class _Drawer:
                 item |= maybe(do in ("first", "within", "outlast", *COOPERATING), timeout=[1, 2, 3])
                 item |= maybe(0.5 * (do == "tidy"), by_first=[1])
                 item |= maybe(0.5 * (do == "collect"), in_turn=[1])
+            case "try":
+                inner = self.item(chance.choice([*BRANCHING, "race", "nested"]), f"{place}.0", depth)
+                failing = {"do": "step", "name": f"step{place}.1"} | maybe(
+                    1, seconds=[0, 1, 2], is_refused=[1]
+                )
+                inner["items"][chance.randrange(2)] = failing | maybe(0.3, undo=["before"], local=[0])
+                item["items"] = [inner]
             case "give":
                 item["value"] = place
             case "poll":
@@ -382,7 +395,8 @@ class _Drawer:
             case "stream":
                 item |= maybe(1, count=[1, 2, 5, 9], flush=[0, 1])
             case "spend":
-                item |= maybe(1, tokens=[1, 3, 6, 12], seconds=[0, 1]) | maybe(0.3, reserve=[2, 5])
+                item |= maybe(1, tokens=[1, 3, 6, 12], seconds=[0, 1]) | maybe(0.4, reserve=[2, 5, 12])
+                item |= maybe(0.5, catch=[1])
                 item |= maybe(0.1, tokens=[BUDGET + 1])
             case "fail":
                 item |= maybe(0.6, times=[1, 2])

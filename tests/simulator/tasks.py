@@ -13,13 +13,23 @@ import inspect
 from collections.abc import Coroutine
 from typing import Any
 
-from flowfabric import App, Context, Paused, PermanentError, SignalTimeout, StepFailed, SyncContext, distinct
+from flowfabric import (
+    App,
+    BudgetExhausted,
+    Context,
+    Paused,
+    PermanentError,
+    SignalTimeout,
+    StepFailed,
+    SyncContext,
+    distinct,
+)
 from flowfabric.contract.errors import Corrupt
 from flowfabric.contract.policies import StreamPolicy
 from tests.simulator.branching import Item, cut
 from tests.simulator.cooperating import COOPERATING, Cooperating
 from tests.simulator.history import History
-from tests.simulator.loop import now, pause
+from tests.simulator.loop import Thread, now, pause
 
 MAX_RUNNING = {"capped": 2, "tenant": 1, "gated": 2, "threaded": 3}
 RATE, RATE_WINDOW_S = 2, 5
@@ -105,6 +115,8 @@ async def effect(run: str, item: Item, epoch: int, names: list[str]) -> str:
     if number <= item.get("failures", 0):
         is_followed = "may_be_cut" not in item and number <= item.get("retries", 0)
         history.note("try_fails", run, name=name, epoch=epoch, backoff=is_followed and item["backoff"])
+        if "leaks" in item and Thread.current() is None:
+            raise asyncio.CancelledError
         raise ConnectionError("no answer")
     history.note("did", run, name=name, epoch=epoch, may_be_cut="may_be_cut" in item or item.get("timeout"))
     return f"{name}#{number}"
@@ -439,6 +451,14 @@ class Interpreter(Cooperating):
             await _result(self.ctx.flush())
 
     async def do_spend(self, item: Item) -> Any:
+        try:
+            return await self._spend(item)
+        except BudgetExhausted:
+            if not item.get("catch"):
+                raise
+            return "failed"
+
+    async def _spend(self, item: Item) -> Any:
         ctx, tokens = self.ctx, item["tokens"]
 
         async def buy() -> int:
