@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import pytest
 
-from flowfabric import App, Context, StepFailed, SyncContext
+from flowfabric import App, Client, Context, PermanentError, StepFailed, SyncContext
 from flowfabric.contract.step import StepDone
 from flowfabric.testing import Lab
 from flowfabric.worker.journal import Journal
@@ -109,3 +109,37 @@ async def collects_a_leak(ctx: Context) -> str:
 
 async def test_a_cancel_from_inside_of_a_step_is_its_failure(ff: Lab) -> None:
     assert (await (await ff.submit(collects_a_leak)).result(), tries) == ("StepFailed", ["leak"])
+
+
+@app.task
+async def fetches(ctx: Context, is_large: bool) -> str:
+    def fetch() -> object:
+        tries.append("fetch")
+        return "x" * 2_000_000 if is_large else object()
+
+    try:
+        await ctx.step("fetch", fetch)
+    except PermanentError as error:
+        await ctx.sleep("pause", "1m")
+        return error.category
+    return "kept"
+
+
+@pytest.mark.parametrize(("is_large", "category"), [(True, "step_too_large"), (False, "step_encode_error")])
+async def test_a_result_that_cannot_be_stored_is_a_final_failure(ff: Lab, is_large, category) -> None:
+    assert (await (await ff.submit(fetches, is_large=is_large)).result(), tries) == (category, ["fetch"])
+
+
+@app.task
+async def retries_by_hand(ctx: Context) -> None:
+    for _ in range(3):
+        with suppress(Exception):
+            await ctx.step("pay", pay)
+            return
+
+
+async def test_a_loop_that_swallows_a_reused_name_is_warned_of(ff: Lab) -> None:
+    run = await ff.submit(retries_by_hand)
+    await run.result()
+    lines = [line.text async for line in Client(ff.backend).run(run.id).log(follow=False)]
+    assert ["'pay' is used twice" in line for line in lines] == [True]

@@ -214,12 +214,14 @@ def renaming(name: str, former: str) -> StepDone:
     return StepDone(name=_beside(name, _FORMER), payload=Payload(msgspec.json.encode(former), NOTE))
 
 
-def warn(run: Attempt) -> None:
-    """Warn in the run's log if this start of the handler has departed from the journal."""
+def warn(run: Attempt, error: BaseException | None) -> None:
+    """Warn in the run's log if this start of the handler has departed from the journal. It has ended with `error`."""
     steps: Steps | None = run.steps
     kept = steps.journal.kept if steps is not None else None
     if steps is None or kept is None or run.is_past:
         return
+    if steps.reuse is not None and not isinstance(error, Exception):
+        TaskLog(run).warning(f"the task went on after this error, and the step did not run: {steps.reuse}")
     for name, other in steps.reordered.items():
         if name not in kept.after_failures and (name not in kept.steps or _is_handlers(kept.steps[name])):
             TaskLog(run).warning(
