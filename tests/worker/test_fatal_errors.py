@@ -146,3 +146,22 @@ async def test_no_step_follows_one_that_found_no_room(ff, monkeypatch) -> None:
     with pytest.raises(TaskFailed) as failed:
         await (await ff.submit(mails)).result()
     assert (failed.value.category, len(done)) == ("journal_full", 6)
+
+
+@app.task
+async def refunds(ctx: Context) -> None:
+    receipt = await ctx.step("charge", charge)
+    await ctx.undo("charge", lambda: done.append(receipt[:7]))
+    await ctx.wait_for_signal("ship")
+
+
+async def test_an_undoing_waits_for_a_missing_result(place, ff) -> None:
+    run = await ff.submit(refunds)
+    await ff.advance(seconds=1)
+    away = place.rename(place.with_name("away"))
+    place.mkdir()
+    await run.cancel()
+    await ff.advance(seconds=30)
+    shutil.copytree(away, place, dirs_exist_ok=True)
+    await ff.advance(minutes=2)
+    assert done == ["charge", "receipt"]

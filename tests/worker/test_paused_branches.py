@@ -157,3 +157,16 @@ async def test_a_task_may_end_without_its_delayed_branch(ff) -> None:
     began = ff.now()
     assert await (await ff.submit(leaves_behind)).result() == "done"
     assert ff.now() - began < 60
+
+
+@app.task
+async def renews(ctx: Context, life: int = 0) -> int:
+    if not life:
+        branch = asyncio.create_task(ctx.begin_anew(life=1))
+        await ctx.step("work", asyncio.sleep, 1)
+        branch.cancel()
+    return life
+
+
+async def test_a_branch_that_begins_anew_counts_also_if_the_task_returns(ff) -> None:
+    assert await (await ff.submit(renews)).result() == 1
