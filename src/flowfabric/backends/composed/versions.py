@@ -44,6 +44,8 @@ FRESH_S: Final = 1.0
 """How long a reading of the registry serves, and how long a claim waits while it leaves runs to others."""
 PASSES_MAX: Final = 64
 """How often a claim whose wait is over looks again because all of its leases were turned back."""
+AGAIN_AFTER_S: Final = 0.1
+"""The pause of a repeated claim that gets the same lease again, because the store could not take it back."""
 REMEMBERED_MAX: Final = 4_096
 
 Look = Callable[[LeaseClaim], Awaitable[LeasesClaimed]]
@@ -83,7 +85,7 @@ class Versions:
     async def _claim(self, look: Look, command: LeaseClaim, version: str) -> LeasesClaimed:
         asking = self._claim_ids.ask(command)
         until = time.monotonic() + command.wait_ms / 1_000
-        passes = 0
+        passes, former = 0, None
         while True:
             leaves = (await self._fleet(command.namespace, version)).leaves
             left_s = max(0.0, until - time.monotonic())
@@ -96,6 +98,9 @@ class Versions:
             passes += 1
             if kept or (is_last and not leases) or (left_s == 0 and passes >= PASSES_MAX):
                 return LeasesClaimed(leases=kept)
+            if leases and leases[0].lease_id == former:
+                await asyncio.sleep(AGAIN_AFTER_S)
+            former = leases[0].lease_id if leases else None
 
     async def _sort_out(self, asking: Asking, leases: Sequence[Lease], version: str) -> tuple[Lease, ...]:
         """Return the leases that stay with the claim. If the caller goes away meanwhile, they are released."""
