@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from concurrent.futures import Future
 from typing import Any
 
 from flowfabric import StepFailed
 from tests.simulator.branching import Branching, Item, cut
+from tests.simulator.loop import PROCESS, Loop, blocking
 
 COOPERATING = ("shield", "generate", "handshake", "pipeline", "hedge", "window", "tick", "tidy", "limit_each")
 
@@ -18,7 +20,7 @@ def _step(item: Item, suffix: object, seconds: int = 0) -> Item:
 
 
 class Cooperating(Branching):
-    """A part of `tasks.Interpreter`. Plain functions do not come here."""
+    """A part of `tasks.Interpreter`. Plain functions do the items of `COOPERATING` one after the other."""
 
     async def do_try(self, item: Item) -> Any:
         """Go on if steps of the item have failed."""
@@ -29,6 +31,26 @@ class Cooperating(Branching):
                 self.note("leaves_behind")
             value = ["failed", len(failed.exceptions)]
         return value
+
+    async def do_threads(self, item: Item) -> Any:
+        """Do the items of a plain function in a pool of threads."""
+        if not self.is_plain:
+            return await self.do_as_completed(item)
+        self.note("has_threads")
+        futures = [Future() for _ in item["items"]]
+
+        def work(each: Item, future: Future[Any]) -> None:
+            try:
+                future.set_result(blocking(self.do(each)))
+            except BaseException as error:
+                future.set_exception(error)
+
+        for each, future in zip(item["items"], futures, strict=True):
+            PROCESS.get().context().run(Loop.current.run_in_executor, None, work, each, future)
+        for future in futures:  # a pool waits for all
+            with contextlib.suppress(BaseException):
+                future.result()
+        return [future.result() for future in futures]
 
     async def do_shield(self, item: Item) -> Any:
         """Shield the first item from a time limit, and do the second one meanwhile if it is late."""

@@ -363,5 +363,14 @@ async def pause(seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251  # sleeps: by virtual time
 
 
+def blocking(work: Any) -> Any:
+    """Run a coroutine of a plain function, which never suspends."""
+    try:
+        work.send(None)
+    except StopIteration as ended:
+        return ended.value
+    raise AssertionError("a plain function has awaited something")
+
+
 def now() -> float:
     return Loop.current.time()

@@ -27,7 +27,7 @@ ITEMS = {
     **{"as_completed": 1, "idle": 1, "again": 2, "collect": 1, "finally": 1, "nested": 2, "change": 2},
     **{"poll": 1, "outlast": 1, "background": 1, "pool": 1},
     **dict.fromkeys(COOPERATING, 1),
-    "try": 25,
+    **{"try": 3, "threads": 2},
 }
 BRANCHING = (
     *("gather", "first", "within", "group", "series", "as_completed", "collect", "finally"),
@@ -112,7 +112,22 @@ def draw(seed: str) -> list[Event]:
         if any(setup in each for each in events):
             event = {"act": "fault", "fault": fault, "t": chance.randrange(within_s), "x": 0}
             events.append(event | {"seconds": chance.choice([0.2, 3, 8])})
-    return events
+    return [*events, *_replays(events)]
+
+
+def _replays(events: list[Event]) -> list[Event]:
+    """Return runs that start again when their results are missing, or when a budget has room that had none."""
+    run = {"act": "submit", "namespace": "default", "kind": "paid", "t": 0}
+    refused = {"do": "spend", "name": "spend", "tokens": 1, "seconds": 0, "reserve": BUDGET + 1, "catch": 1}
+    stored = {"do": "step", "name": "step" * 30, "seconds": 0}  # its result is large
+    found = []
+    for each in events:
+        if each.get("on_hard_limit") == "fail":
+            found.append(run | {"plan": [refused, {"do": "wait", "name": "wait"}]})
+        elif each.get("fault") == "payloads_missing":
+            plan = [stored, {"do": "sleep", "name": "sleep", "seconds": 1}]
+            found.append(run | {"kind": "simple", "plan": plan, "t": max(0, each["t"] - 1)})
+    return [each | {"id": f"a{number}"} for number, each in enumerate(found)]
 
 
 def _into_faults(seed: str, faults: list[Event], items: list[str]) -> list[Event]:
@@ -204,7 +219,7 @@ class _Drawer:
                 both["items"][0] = chance.choice([both["items"][0], self.item("spend", "p.9", 0)])
                 event["plan"].insert(1, both)
             else:  # the budget changes meanwhile
-                event["plan"].insert(1, self.item("sleep", "p", 0))
+                event["plan"].insert(1, self.item(chance.choice(["sleep", "wait"]), "p", 0))
         if event["kind"] == "trimmed":
             event["plan"].insert(0, self.item("stream", "", 0))
         if chance.random() < 0.15:
@@ -325,6 +340,14 @@ class _Drawer:
                 )
                 inner["items"][chance.randrange(2)] = failing | maybe(0.3, undo=["before"], local=[0])
                 item["items"] = [inner]
+            case "threads":
+                inner = ["step"] * 6 + ["nested", "spend", "spend", "stream", "progress"]
+                item["items"] = [self.item(chance.choice(inner), f"{place}.{n}", depth) for n in range(3)]
+                # Only its own thread waits, and threads take numbered names in any order.
+                left_out = ("retries", "backoff", "unique")
+                item["items"] = [
+                    {key: each[key] for key in each if key not in left_out} for each in item["items"]
+                ]
             case "give":
                 item["value"] = place
             case "poll":

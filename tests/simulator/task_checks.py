@@ -339,7 +339,10 @@ def check_warnings(outcome: Outcome, history: History) -> None:
         is_idle = "at asyncio.sleep (loop.py" in found[1] and history.counts[found[2], "note idles"]
         is_limited = "the time limit in line" in found[1] and history.counts[found[2], "note limits"]
         is_left = "had not ended when" in found[1] and history.counts[found[2], "note leaves_behind"]
-        if not (is_idle or is_limited or is_left) and not _is_left_by_gather(history, found[2], found[1]):
+        is_racy = " came before " in found[1] and history.counts[found[2], "note has_threads"]
+        if not (is_idle or is_limited or is_left or is_racy) and not _is_left_by_gather(
+            history, found[2], found[1]
+        ):
             history.violate("correct code is warned of", found[1], found[2])
 
 

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import functools
 import inspect
-from collections.abc import Coroutine
 from typing import Any
 
 from flowfabric import (
@@ -29,7 +28,7 @@ from flowfabric.contract.policies import StreamPolicy
 from tests.simulator.branching import Item, cut
 from tests.simulator.cooperating import COOPERATING, Cooperating
 from tests.simulator.history import History
-from tests.simulator.loop import Thread, now, pause
+from tests.simulator.loop import Thread, blocking, now, pause
 
 MAX_RUNNING = {"capped": 2, "tenant": 1, "gated": 2, "threaded": 3}
 RATE, RATE_WINDOW_S = 2, 5
@@ -69,7 +68,7 @@ def app(version: int) -> App:
         return await Interpreter(ctx, version, tenant, life).run(plan)
 
     def in_thread(ctx: SyncContext, plan: list[Any], tenant: str = "a", life: int = 0) -> list[Any]:
-        return _blocking(Interpreter(ctx, version, tenant, life).run(plan))
+        return blocking(Interpreter(ctx, version, tenant, life).run(plan))
 
     async def newer(
         ctx: Context, plan: list[Any], tenant: str = "a", life: int = 0, novel: int = 0
@@ -87,14 +86,6 @@ def app(version: int) -> App:
 
 def _give(name: str, value: Any) -> Item:
     return {"do": "give", "name": name, "value": value}
-
-
-def _blocking(work: Coroutine[Any, Any, Any]) -> Any:
-    try:
-        work.send(None)
-    except StopIteration as ended:
-        return ended.value
-    raise AssertionError("a plain function has awaited something")
 
 
 async def _result(called: Any) -> Any:
@@ -131,11 +122,11 @@ async def undo_effect(run: str, name: str, seconds: float, failures: int = 0) ->
 
 
 def blocking_effect(*args: Any) -> str:
-    return _blocking(effect(*args))
+    return blocking(effect(*args))
 
 
 def blocking_undo_effect(*args: Any) -> None:
-    _blocking(undo_effect(*args))
+    blocking(undo_effect(*args))
 
 
 class Interpreter(Cooperating):
@@ -197,10 +188,10 @@ class Interpreter(Cooperating):
         was_pausing = self.ctx._run.pause is not None
         try:
             value = await getattr(self, f"do_{item['do']}")(item)
-        except Corrupt:
+        except Corrupt:  # as `except Exception` does
             self.note("cannot_read", name=item["name"])
             self.is_misled = True
-            if not item.get("catch"):
+            if self.about["start"] % 3 == 0:
                 raise
             return "failed"
         except BaseException:
@@ -298,7 +289,7 @@ class Interpreter(Cooperating):
             limit = {} if self.is_plain else {"timeout": item.get("timeout")}
             steps = self.ctx.using(retries=3, backoff=item["backoff"], **limit)
         return await _result(
-            steps.step(item["name"], (lambda: _blocking(outer())) if self.is_plain else outer)
+            steps.step(item["name"], (lambda: blocking(outer())) if self.is_plain else outer)
         )
 
     async def do_change(self, item: Item) -> None:
@@ -329,8 +320,9 @@ class Interpreter(Cooperating):
             )
 
     async def do_progress(self, item: Item) -> None:
-        self.ctx.log.info(item["name"])
-        self.note("logged", name=item["name"], is_in_step=self.ctx.is_in_step)
+        if not self.ctx._run.is_leaving:  # a cleanup runs at each wait, too
+            self.ctx.log.info(item["name"])
+            self.note("logged", name=item["name"], is_in_step=self.ctx.is_in_step)
         await _result(self.ctx.progress(50, item["name"]))
 
     async def do_back_off(self, item: Item) -> None:
@@ -350,7 +342,7 @@ class Interpreter(Cooperating):
         async def send() -> None:
             self.note("token", name=name, token=callback.token, seconds=item["seconds"])
 
-        await _result(ctx.step(f"send {name}", (lambda: _blocking(send())) if self.is_plain else send))
+        await _result(ctx.step(f"send {name}", (lambda: blocking(send())) if self.is_plain else send))
         try:
             return (await _result(callback.wait())).value
         except SignalTimeout:
@@ -384,7 +376,7 @@ class Interpreter(Cooperating):
                 self.ctx.execution_id, item | {"name": name, "seconds": 1}, self.about["epoch"], [name]
             )
 
-        send = (lambda *args: _blocking(tell(*args))) if self.is_plain else tell
+        send = (lambda *args: blocking(tell(*args))) if self.is_plain else tell
         return {"people": ["xenia", "yann"], "tell": send} if "links" in item else {}
 
     async def do_inbox(self, item: Item) -> Any:
@@ -474,7 +466,7 @@ class Interpreter(Cooperating):
 
         if self.is_plain:
             with ctx.reserve(tokens=item["reserve"]) if "reserve" in item else contextlib.nullcontext():
-                return ctx.step(item["name"], lambda: _blocking(buy()))
+                return ctx.step(item["name"], lambda: blocking(buy()))
         if "reserve" not in item:
             return await ctx.step(item["name"], buy)
         async with ctx.reserve(tokens=item["reserve"]):
