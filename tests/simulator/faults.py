@@ -140,7 +140,7 @@ async def payloads_away(cluster: Cluster, chance: random.Random, seconds: float)
 
 
 async def payloads_missing(cluster: Cluster, chance: random.Random, seconds: float) -> None:
-    """Workers look for large values in a place that does not have them."""
+    """Workers miss large values, as in a place that is mounted late."""
     await _set_for(seconds, cluster.payloads, missing_for=chance.choice(["worker", "worker0", "worker1"]))
 
 

@@ -21,7 +21,7 @@ class Payloads:
     def __init__(self, setup: dict[str, Any]) -> None:
         self.is_away = False
         self.missing_for = ""
-        """The beginning of the names of processes that find no file."""
+        """The beginning of the names of processes that miss files."""
         self._files: dict[str, tuple[bytes, float]] = {}
         self._keys = ""
         self.add_key()
@@ -52,9 +52,15 @@ class Payloads:
 
     async def read(self, path: str) -> AsyncIterator[bytes]:
         await self._reach()
-        if path not in self._files or (self.missing_for and str(PROCESS.get()).startswith(self.missing_for)):
+        if path not in self._files or self._is_hidden(path):
             raise FileNotFoundError(path)
         yield self._files[path][0]
+
+    def _is_hidden(self, path: str) -> bool:
+        """Whether this process does not find a file. It finds the first one of each run, so that tasks begin."""
+        if not (self.missing_for and str(PROCESS.get()).startswith(self.missing_for)):
+            return False
+        return path != next(each for each in self._files if each.startswith(path.partition("/")[0]))
 
     async def folders(self) -> AsyncIterator[str]:
         for folder in sorted({path.partition("/")[0] for path in self._files}):
