@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 from typing import Any
 
+from flowfabric.backends.losses import OTHER_VERSION
 from flowfabric.client.durations import milliseconds
 from flowfabric.contract.lease import NO_KIND, LeasesClaimed
 from tests.simulator.faults import FAULTS
@@ -41,9 +42,10 @@ def _ms(options: dict[str, Any], name: str) -> Any:
 
 def check_resuming(outcome: Outcome, history: History) -> None:
     """`ctx.is_resumed` says whether the task has begun before in this attempt."""
-    handed_back = {(note.run, note.start) for note in history.notes["cannot_read"]}
+    delays = (each for each in history.requested("execution.delay") if each.actor == OTHER_VERSION)
+    handed_back = {(each.execution_id, each.fence.lease_epoch) for each in delays}  # a value was missing
     for run_id, _, _, all_starts in _runs(outcome, history):
-        starts = [note for note in all_starts if (run_id, note.start) not in handed_back]
+        starts = [note for note in all_starts if (run_id, note.epoch) not in handed_back]
         for at, note in enumerate(starts):
             if note.is_resumed != any(each.attempt_id == note.attempt_id for each in starts[:at]):
                 history.violate(f"is_resumed is {note.is_resumed}, and wrong", note, run_id)
