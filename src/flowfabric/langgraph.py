@@ -27,6 +27,7 @@ from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
 from flowfabric.contract.errors import Misuse
+from flowfabric.worker.attempt import CURRENT
 from flowfabric.worker.context import Context, SyncContext, current_context
 from flowfabric.worker.errors import PermanentError
 from flowfabric.worker.step_records import StepFailed
@@ -164,7 +165,13 @@ def _decode_result(name: str, value: Any) -> Any:
     """Make again what a node has returned."""
     if not (isinstance(value, dict) and MARK in value):
         return cast("Any", value)
-    found = msgspec.convert(value, _NodeResult)
+    run = CURRENT.get()
+    assert run is not None, "the node is a step"
+    with run.fatal_errors():  # else the graph's own retries would run the node again
+        return _load(name, msgspec.convert(value, _NodeResult))
+
+
+def _load(name: str, found: _NodeResult) -> Any:
     for module, kind in found.types:
         if _type_named(module, kind) is None:
             raise PermanentError(

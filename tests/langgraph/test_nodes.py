@@ -78,11 +78,11 @@ async def ask(state: State) -> dict[str, list[Any]]:
     return {"found": []}
 
 
-def graph_of(**nodes: Any) -> Any:
+def graph_of(retry_on: type = KeyError, **nodes: Any) -> Any:
     """Make a graph of nodes, one after the other."""
     graph, before = StateGraph(State), START
     for name, node in nodes.items():
-        graph.add_node(name, node, retry_policy=RetryPolicy(initial_interval=0, retry_on=KeyError))
+        graph.add_node(name, node, retry_policy=RetryPolicy(initial_interval=0, retry_on=retry_on))
         graph.add_edge(before, name)
         before = name
     graph.add_edge(before, END)
@@ -153,6 +153,7 @@ graphs = {
     "failing": graph_of(failing=once(failing), ask=ask),
     "inner": graph_of(search=graph_of(various=once(various)), various=once(various), ask=ask),
     "answer": graph_of(answer=once(answer), tools=once(ToolNode([add], messages_key="found")), ask=ask),
+    "persistent": graph_of(Exception, various=once(various), ask=ask),
     "local": graph_of(local=once(local)),
 }
 
@@ -216,6 +217,16 @@ def test_a_type_that_cannot_be_made_again_is_named(ff: Any) -> None:
     """Here, and not only after a wait."""
     with pytest.raises(TaskFailed, match=r"define .*Nowhere in a module"):
         ff.submit(desk, graph="local").result()
+
+
+def test_a_result_that_cannot_be_read_is_no_reason_for_another_try(ff: Any, monkeypatch: Any) -> None:
+    run = ff.submit(desk, graph="persistent")
+    ff.advance(seconds=1)
+    monkeypatch.delitem(globals(), "Place")
+    run.approve()
+    with pytest.raises(TaskFailed, match="have the task's module import it"):
+        run.result()
+    assert done == {"various": 1}
 
 
 async def test_outside_of_tasks_nothing_changes() -> None:
