@@ -85,6 +85,18 @@ async def test_a_result_of_another_type_fails_the_run(ff, task) -> None:
     assert (failed.value.category, done) == ("step_decode_error", ["charge"])
 
 
+def annotated_wrongly() -> int:
+    return charge()
+
+
+@pytest.mark.parametrize("task", TASKS)
+async def test_a_wrong_annotation_fails_the_first_start_too(ff, task, monkeypatch) -> None:
+    monkeypatch.setitem(globals(), "current_charge", lambda: annotated_wrongly)
+    with pytest.raises(TaskFailed) as failed:
+        await (await ff.submit(task)).result()
+    assert (failed.value.category, done) == ("step_decode_error", ["charge"])
+
+
 @pytest.fixture
 def place(tmp_path, monkeypatch):
     monkeypatch.setenv("FLOWFABRIC_PAYLOADS", str(tmp_path / "place"))

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
 from flowfabric.contract.backend import Stores
+from flowfabric.contract.edge import EdgeList
+from flowfabric.contract.errors import Refused
 from flowfabric.contract.execution import (
     ExecutionContext,
     ExecutionReadContext,
@@ -16,13 +20,39 @@ from flowfabric.contract.execution import (
     ResultCompleted,
     ResultUnion,
 )
+from flowfabric.contract.flow_graph import member_id
+from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.merged import Part, parts_in, value_of
+from flowfabric.contract.paging import pages
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.pointers import place_value
 from flowfabric.contract.relations import MERGED_TAG
 
 AT_ONCE: Final = 16
 """Results that are read at the same time: each may have a megabyte."""
+
+
+class WithWinners(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The result of a workflow whose type depends on the winner of a race. Callers store it in this form."""
+
+    winners: dict[str, list[int]] = msgspec.field(name="flowfabric.winners")
+    """By the names of joins: the positions of the members that have won."""
+    result: msgspec.Raw
+
+
+async def with_winners(stores: Stores, flow_id: ExecutionId, task: object, result: Payload) -> Payload:
+    """Add the winners to a workflow's result, if its decoder needs them."""
+    joins: Sequence[str] = getattr(task, "mixed_joins", ())
+    if not joins:
+        return result
+    winners: dict[str, list[int]] = {}
+    for name in joins:
+        command = EdgeList(flow_id=flow_id, member_id=member_id(flow_id, name))
+        with suppress(Refused):  # retention has removed the members
+            listed = [page async for page in pages(stores.edge.list, command)]
+            members = [edge.upstream_execution_id for page in listed for edge in page.edges]
+            winners[name] = [*map(members.index, listed[0].group.winners)]
+    return Payload(msgspec.json.encode(WithWinners(winners, msgspec.Raw(result.data))))
 
 
 async def read_context(stores: Stores, command: ExecutionReadContext) -> ExecutionContext:

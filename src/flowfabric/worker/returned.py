@@ -18,6 +18,7 @@ from flowfabric.contract.errors import Misuse
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.telemetry import log
 from flowfabric.worker.errors import PermanentError, RetryableError
+from flowfabric.worker.round_trip import find_change
 from flowfabric.worker.values import TypedDecoder, encode_json
 
 _LOG: Final = log.get_logger("flowfabric.worker")
@@ -45,6 +46,12 @@ def decode_step(name: str, function: Callable[..., Any], payload: Payload) -> An
             "Correct the annotation, or give the step a new name if the function has changed since",
             category="step_decode_error",
         ) from error
+
+
+def find_step_change(function: Callable[..., Any], value: object, decoded: object) -> str | None:
+    """Say how the value that a handler gets differs from the one that the step's function has returned."""
+    is_same = value is decoded or isinstance(value, bytes | bytearray)
+    return None if is_same else find_change(value, decoded, _decoder_of(function).annotation)
 
 
 def check_type(kind: object, about: object, signers: object) -> None:

@@ -1,4 +1,4 @@
-"""Compares a submitted value with the value that a worker will decode.
+"""Compares an argument or a result with the value that its reader will decode.
 
 JSON has fewer types than Python, and annotations say which of them to make of it. Where there is no annotation, plain
 JSON values arrive, and that is fine; where there is one, the value has to arrive equal and as the type it says.
@@ -18,6 +18,18 @@ from typing import Annotated, Any, Final
 from flowfabric.worker.models import as_model
 
 _NO_HINTS: Final[Mapping[str, Any]] = {}
+
+
+class _Hidden(str):
+    """The loss of a field that its model keeps out of JSON."""
+
+    __slots__ = ()
+
+
+def find_change(value: Any, arrived: Any, annotation: Any) -> str | None:
+    """Do `find_loss` for a result. Excluded and private fields are no part of one."""
+    loss = None if annotation is Any else find_loss(value, arrived, annotation, "result")
+    return None if isinstance(loss, _Hidden) else loss
 
 
 def find_loss(given: Any, arrived: Any, annotation: Any, where: str) -> str | None:
@@ -57,7 +69,9 @@ def _find_in_fields(given: Any, fields: Mapping[str, Any], arrived: Any, where: 
         if loss is not None:
             model = as_model(type(given))
             if model is not None and name in model.model_fields and model.model_fields[name].exclude:
-                return f"`{where}.{name}` is excluded from the JSON of {_name(given)}: pass it as another argument"
+                return _Hidden(
+                    f"`{where}.{name}` is excluded from the JSON of {_name(given)}: pass it as another argument"
+                )
             return loss
     return _find_in_private(given, arrived, where)
 
@@ -69,7 +83,7 @@ def _find_in_private(given: Any, arrived: Any, where: str) -> str | None:
         value, found = getattr(given, name, None), getattr(arrived, name, None)
         was_made = private.default_factory is not None or not _are_equal(found, private.get_default())
         if not was_made and not _are_equal(value, found):
-            return f"`{where}.{name}` is private, and would arrive with its default: make it a field"
+            return _Hidden(f"`{where}.{name}` is private, and would arrive with its default: make it a field")
     return None
 
 

@@ -134,6 +134,11 @@ class TypedDecoder:
             )
 
     @property
+    def annotation(self) -> Any:
+        """The type."""
+        return self._annotation
+
+    @property
     def is_pydantics(self) -> bool:
         """Whether only pydantic understands the type, so that it cannot be part of a larger decoder."""
         return self._adapter is not None
