@@ -17,7 +17,7 @@ from flowfabric.contract.signal import SignalInfo
 from flowfabric.contract.states import FailureClass
 from flowfabric.contract.step import StepInfo
 from flowfabric.worker.errors import HandlerError, PermanentError
-from flowfabric.worker.values import encode_json_in_order
+from flowfabric.worker.set_order import encode_in_order
 
 
 class SignalTimeout(HandlerError, TimeoutError):
@@ -157,7 +157,7 @@ def encode_about(name: str, about: object) -> Payload | None:
     if isinstance(about, bytes | bytearray):
         return Payload(bytes(about), BINARY_CONTENT_TYPE)
     try:
-        return Payload(encode_json_in_order(about), JSON_CONTENT_TYPE)
+        return Payload(encode_in_order(about, by_value=True), JSON_CONTENT_TYPE)
     except ValueError as error:
         raise PermanentError(
             f"what {name!r} is about cannot be shown: {error}", category="step_encode_error"

@@ -16,6 +16,8 @@ import msgspec
 
 from flowfabric.contract import payloads
 
+ROOT: Final = "\0root"
+"""The name of a root model's only field in `written_fields`: it has none in JSON."""
 _MASK: Final = "**********"
 """Secrets are serialised as this text."""
 
@@ -211,6 +213,18 @@ def write(model: Model, *, whole: bool) -> bytes:
     if whole and any(kind.__subclasses__() for kind in _models_in(type(model))):
         _check_subclasses(model, text)
     return text.encode()
+
+
+def written_fields(model: Any) -> dict[str, Any]:
+    """Return the fields of a model by their names in JSON; none if serializers of its own write them."""
+    kind = model.__class__
+    if kind.__pydantic_decorators__.field_serializers or kind.__pydantic_decorators__.model_serializers:
+        return {}
+    if kind.__pydantic_root_model__:
+        return {ROOT: model.root}
+    fields = kind.model_fields.items()
+    named = {field.serialization_alias or name: getattr(model, name, None) for name, field in fields}
+    return named | (model.model_extra or {})
 
 
 def _check_secrets(model: Model) -> None:

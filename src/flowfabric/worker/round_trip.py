@@ -44,7 +44,7 @@ def find_loss(given: Any, arrived: Any, annotation: Any, where: str) -> str | No
             "annotate it with one of them"
         )
     kind = next((member for member in members if _class_of(member) is type(arrived)), members[0])
-    fields = _fields(given)
+    fields = fields_of(given)
     if fields is not None:
         return None if _is(arrived, Mapping) else _find_in_fields(given, fields, arrived, where)
     if _is(given, Mapping):
@@ -57,7 +57,7 @@ def find_loss(given: Any, arrived: Any, annotation: Any, where: str) -> str | No
 
 
 def _find_in_fields(given: Any, fields: Mapping[str, Any], arrived: Any, where: str) -> str | None:
-    found = _fields(arrived) or {}
+    found = fields_of(arrived) or {}
     hints = _hints(arrived.__class__)
     for name, value in fields.items():
         if name not in found:
@@ -130,7 +130,7 @@ def _are_equal(given: Any, arrived: Any) -> bool:
     return False
 
 
-def _fields(value: Any) -> Mapping[str, Any] | None:
+def fields_of(value: Any) -> Mapping[str, Any] | None:
     """Return the fields of an object that has declared some."""
     kind: Any = value.__class__
     if as_model(kind) is not None:

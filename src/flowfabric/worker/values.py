@@ -52,10 +52,6 @@ _OTHER_VERSION_PYDANTIC: Final = frozenset(
 _ENCODER: Final = msgspec.json.Encoder(enc_hook=_encode_hook)
 _WHOLE_ENCODER: Final = msgspec.json.Encoder(enc_hook=partial(_encode_hook, whole=True))
 
-_ORDERED_ENCODER: Final = msgspec.json.Encoder(
-    enc_hook=partial(_encode_hook, whole=True), order="deterministic"
-)
-
 
 def encode_json(value: object, *, whole: bool = False) -> bytes:
     """Encode a value as JSON.
@@ -67,28 +63,6 @@ def encode_json(value: object, *, whole: bool = False) -> bytes:
         return payloads.encode_json(value, _WHOLE_ENCODER if whole else _ENCODER)
     except (TypeError, ValueError, OverflowError, RecursionError, msgspec.MsgspecError) as error:
         raise ValueError(str(error)) from error
-
-
-def encode_json_in_order(value: object) -> bytes:
-    """Encode a value whole, with the same bytes in every process: sets come in another order in each.
-
-    Sets in pydantic models keep theirs. Raises: as `encode_json` does.
-    """
-    found = encode_json(value, whole=True)
-    sorted_too = _ORDERED_ENCODER.encode(value)
-    if found == sorted_too:
-        return found
-    return msgspec.json.encode(_in_order(msgspec.json.decode(found), msgspec.json.decode(sorted_too)))
-
-
-def _in_order(found: Any, sorted_too: Any) -> Any:
-    """Return a value with its members in their own order, and what was a set in the other one's."""
-    if isinstance(found, dict):
-        members = cast("dict[str, Any]", found)
-        return {name: _in_order(member, sorted_too[name]) for name, member in members.items()}
-    if isinstance(found, list) and found == sorted_too:
-        return [_in_order(*pair) for pair in zip(cast("list[Any]", found), sorted_too, strict=True)]
-    return sorted_too
 
 
 def is_of_another_version(error: BaseException | None) -> bool:

@@ -1,0 +1,110 @@
+"""Arguments, frames and subjects of approvals have the same bytes in every process, whatever order their sets have."""
+
+from __future__ import annotations
+
+import enum
+import json
+import os
+import subprocess
+import sys
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from pathlib import Path
+
+import msgspec
+import pytest
+from pydantic import BaseModel, Field, RootModel, field_serializer
+
+from flowfabric import App
+from flowfabric.worker.answers import encode_about
+from flowfabric.worker.attempt import frame_payload
+from flowfabric.worker.values import encode_json
+
+NAMES = frozenset("abcdefgh")
+Colour = enum.Enum("Colour", "red green blue black white grey")
+
+
+@dataclass
+class Data:
+    names: frozenset[str]
+
+
+class Renamed(msgspec.Struct, rename="camel", tag=True):
+    all_names: frozenset[str]
+
+
+class Row(msgspec.Struct, array_like=True):
+    names: frozenset[str]
+
+
+class Person(BaseModel, frozen=True):
+    name: str
+
+
+class Model(BaseModel):
+    names: frozenset[str] = Field(serialization_alias="Names")
+    people: list[set[Person]] = []
+    numbers: set[int] = set()
+
+
+class Ranked(BaseModel):
+    names: frozenset[str]
+
+    @field_serializer("names")
+    def backwards(self, names):
+        return sorted(names, reverse=True)
+
+
+VALUES = [
+    NAMES,
+    {7: [NAMES], date(2026, 1, 2): (1, NAMES)},
+    set(Colour),
+    {None, 1, *NAMES},
+    {frozenset({name, "z"}) for name in NAMES},
+    Data(NAMES),
+    Renamed(NAMES),
+    Model(names=NAMES, people=[{Person(name=name) for name in NAMES}]),
+    Ranked(names=NAMES),
+]
+app = App("sets")
+
+
+@app.task
+def take(value, other=None) -> None: ...
+
+
+def encoded() -> list[str]:
+    flow = app.workflow("sets")
+    first = flow.add(take, None)
+    for value in VALUES:
+        flow.add(take, value, first.result)
+    payloads = [
+        encode_about("review", value) for value in (*VALUES, Row(NAMES), RootModel[frozenset[str]](NAMES))
+    ]
+    payloads += [frame_payload(value, None) for value in VALUES]
+    payloads += [take.encode_arguments({"value": value}) for value in VALUES]
+    return [each.data.decode() for each in (*payloads, *(member.input for member in flow.members))]
+
+
+def test_another_process_has_the_same_bytes() -> None:
+    code = f"import json, {__name__} as sets; print(json.dumps(sets.encoded()))"
+    seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
+    found = subprocess.check_output(
+        [sys.executable, "-c", code], env=os.environ | {"PYTHONHASHSEED": seed}, cwd=Path(__file__).parents[2]
+    )
+    assert json.loads(found) == encoded()
+
+
+@pytest.mark.parametrize("value", VALUES)
+def test_nothing_but_the_order_changes(value) -> None:
+    assert sorted(encode_about("review", value).data) == sorted(encode_json(value))
+
+
+def test_stored_orders_stay() -> None:
+    """Runs under way have these bytes."""
+    about = {"z": {8, 1}, "a": [3, 2], "cents": {Decimal(10), Decimal(9)}}
+    assert encode_about("review", about).data == b'{"z":[1,8],"a":[3,2],"cents":["9","10"]}'
+    assert take.encode_arguments({"value": {8, 1}}).data == b'{"value":[8,1]}'
+    for model in (Ranked(names=NAMES), Model(names=frozenset(), numbers={8, 1})):
+        assert encode_about("review", model).data == encode_json(model)
