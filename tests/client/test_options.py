@@ -6,9 +6,11 @@ import asyncio
 from typing import Any
 
 import pytest
+from structlog.testing import capture_logs
 
 from flowfabric import App, Client, Misuse, connect_sync
 from flowfabric.client.run import Run
+from flowfabric.client.submitting import _warn_of_option
 from flowfabric.contract.execution import ExecutionReadContext
 from flowfabric.worker import Context
 from tests.client.conftest import Served
@@ -36,6 +38,21 @@ async def test_options_go_beside_arguments_of_the_same_name(client: Client) -> N
     assert (await client.submit(urgent, "Ada", arguments={"priority": 7})).duplicate
     plain = await client.submit(order, name="Ada")
     assert (await seen(plain))[:4] == ("own", 3, {}, None)
+
+
+async def test_an_option_that_takes_the_keyword_of_an_argument_gets_one_warning(client: Client) -> None:
+    _warn_of_option.cache_clear()
+
+    @App().task
+    async def remind(delay: int = 0, priority: int = 0) -> None: ...
+
+    with capture_logs() as lines:
+        for _ in range(2):
+            await client.submit(remind, priority=5, tags={"a.b": "c"})
+        await client.submit(remind, delay=1, arguments={"delay": 2})
+    assert [line["hint"][:9] for line in lines if line["event"] == "argument_taken_as_option"] == [
+        "priority="
+    ]
 
 
 async def test_with_using_every_keyword_of_the_task_is_its_own(client: Client) -> None:

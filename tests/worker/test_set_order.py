@@ -16,7 +16,7 @@ import msgspec
 import pytest
 from pydantic import BaseModel, Field, RootModel, field_serializer
 
-from flowfabric import App
+from flowfabric import App, Context, each
 from flowfabric.worker.answers import encode_about
 from flowfabric.worker.attempt import frame_payload
 from flowfabric.worker.values import encode_json
@@ -84,7 +84,7 @@ def encoded() -> list[str]:
     ]
     payloads += [frame_payload(value, None) for value in VALUES]
     payloads += [take.encode_arguments({"value": value}) for value in VALUES]
-    return [each.data.decode() for each in (*payloads, *(member.input for member in flow.members))]
+    return [one.data.decode() for one in (*payloads, *(member.input for member in flow.members))]
 
 
 def test_another_process_has_the_same_bytes() -> None:
@@ -99,6 +99,39 @@ def test_another_process_has_the_same_bytes() -> None:
 @pytest.mark.parametrize("value", VALUES)
 def test_nothing_but_the_order_changes(value) -> None:
     assert sorted(encode_about("review", value).data) == sorted(encode_json(value))
+
+
+class Shifting(frozenset):
+    """A set as each start of a task might have it."""
+
+    starts = 0
+
+    def __iter__(self):
+        members = sorted(super().__iter__())
+        return iter(members[self.starts :] + members[: self.starts])
+
+
+@pytest.fixture
+def flowfabric_app(monkeypatch) -> App:
+    monkeypatch.setattr(Shifting, "starts", 0)
+    return app
+
+
+@app.task
+async def doubled(name: str, again: str) -> str:
+    return name + again
+
+
+@app.task
+async def mapped(ctx: Context) -> dict[str, str]:
+    Shifting.starts += 3
+    names = Shifting(NAMES)
+    return dict(zip(names, await ctx.map(doubled, names, each(names)), strict=True))
+
+
+async def test_the_results_of_a_map_over_a_set_belong_to_its_members(ff, caplog) -> None:
+    assert await (await ff.submit(mapped)).result() == {name: 2 * name for name in NAMES}
+    assert not caplog.messages
 
 
 def test_stored_orders_stay() -> None:

@@ -24,7 +24,7 @@ from flowfabric.contract.flow_graph import member_id
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.merged import Part, parts_in, value_of
 from flowfabric.contract.paging import pages
-from flowfabric.contract.payloads import Payload
+from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.pointers import place_value
 from flowfabric.contract.relations import MERGED_TAG
 
@@ -43,7 +43,7 @@ class WithWinners(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 async def with_winners(stores: Stores, flow_id: ExecutionId, task: object, result: Payload) -> Payload:
     """Add the winners to a workflow's result, if its decoder needs them."""
     joins: Sequence[str] = getattr(task, "mixed_joins", ())
-    if not joins:
+    if not joins or result.content_type != JSON_CONTENT_TYPE:
         return result
     winners: dict[str, list[int]] = {}
     for name in joins:

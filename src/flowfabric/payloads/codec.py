@@ -118,7 +118,7 @@ class PayloadCodec:
         data, is_json = payload.data, payload.content_type == JSON_CONTENT_TYPE
         large: dict[str, Reference] = {}
         if is_json:
-            given = {path: found for path, one in find(data, files.NAME) if (found := files.handle_in(one))}
+            given = files.handles_in(data)
             for path, handle in given.items():
                 if self.large is None or run is None:
                     raise Misuse("a file belongs to a run: it cannot be sent where there is none yet")
@@ -137,7 +137,9 @@ class PayloadCodec:
                 return write_envelope(Envelope(large=large), small), join(small)
         has_names = is_json and NAME[1:].encode() in data  # the dollar may be escaped
         has_name = has_names and is_object(data) and NAME in members_of(data)
-        if not (large or has_name or (into and (has_names or self.keys is not None))):
+        # Inside of a workflow's result or input, the result's own members must not look like envelopes.
+        has_inner = has_names and field.kind == "result" and any(find(data, NAME))
+        if not (large or has_name or has_inner or (into and (has_names or self.keys is not None))):
             return payload, data
         if has_name or not is_object(data):
             if into:
@@ -235,8 +237,7 @@ class PayloadCodec:
         values, given = dict[Path, Reference](), dict[Path, bytes]()
         for pointer, reference in envelope.large.items():
             if reference.is_file:
-                file = files.File(files.Handle(reference=reference).proven())
-                given[path_of(pointer)] = msgspec.json.encode(file)
+                given[path_of(pointer)] = files.json_of(reference)
             elif pointer:
                 values[path_of(pointer)] = reference
             else:

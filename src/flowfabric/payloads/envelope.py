@@ -165,10 +165,12 @@ def put(data: bytes, values: Mapping[Path, bytes]) -> bytes:
         return data
     if () in values:
         return values[()]
+    deeper: dict[str, dict[Path, bytes]] = {}
+    for path, new in values.items():
+        deeper.setdefault(path[0], {})[path[1:]] = new
 
     def inside(part: str, value: bytes | Raw) -> bytes | Raw:
-        deeper = {path[1:]: new for path, new in values.items() if path[0] == part}
-        return put(bytes(value), deeper) if deeper else value
+        return put(bytes(value), deeper[part]) if part in deeper else value
 
     if data.lstrip()[:1] == b"[":
         return b"[%s]" % b",".join(

@@ -7,6 +7,7 @@ import hashlib
 import hmac
 import os
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from pathlib import Path
 from secrets import token_hex
 from typing import Any, Final, cast
@@ -15,7 +16,7 @@ import msgspec
 
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.ids import mint_uuid
-from flowfabric.payloads.envelope import Reference
+from flowfabric.payloads.envelope import Path as Place, Reference, find, put
 from flowfabric.payloads.storage import PIECE_BYTES
 
 NAME: Final = "$flowfabric.file"
@@ -136,13 +137,30 @@ def environment_of_child() -> dict[str, str]:
     return {**os.environ, SECRET: _secret}
 
 
-def handle_in(data: bytes) -> Handle | None:
-    """Return the handle in JSON that a `File` has become; None for data that only looks like one."""
-    try:
-        handle = msgspec.json.decode(data, type=File).handle
-    except msgspec.MsgspecError:
-        return None
-    return handle if handle.is_proven else None
+def handles_in(data: bytes) -> dict[Place, Handle]:
+    """Return the files in JSON by their places, without data that only looks like one."""
+    found: dict[Place, Handle] = {}
+    for place, part in find(data, NAME):
+        with suppress(msgspec.MsgspecError):
+            if (handle := msgspec.json.decode(part, type=File).handle).is_proven:
+                found[place] = handle
+    return found
+
+
+def json_of(reference: Reference) -> bytes:
+    """Return a stored file as a task of this program gets it."""
+    return msgspec.json.encode(File(Handle(reference=reference).proven()))
+
+
+def described(data: bytes) -> bytes:
+    """Return JSON with a description in the place of each file. That is the same in every process and run."""
+
+    def describe(handle: Handle) -> bytes:
+        if (stored := handle.reference) is None:
+            return msgspec.json.encode({"type": handle.type, "path": handle.path})
+        return msgspec.json.encode({"type": stored.type, "bytes": stored.bytes, "sha256": stored.digest})
+
+    return put(data, {place: describe(handle) for place, handle in handles_in(data).items()})
 
 
 def has_files(data: bytes | msgspec.Raw) -> bool:
@@ -154,7 +172,9 @@ def with_files(value: Any) -> Any:
     """Return plain values with each file in them as a `File`."""
     if isinstance(value, list | tuple):
         parts = cast("list[Any]", value)
-        return type(parts)([with_files(each) for each in parts])
+        return getattr(parts, "_make", type(parts))(
+            [with_files(each) for each in parts]
+        )  # also a named tuple
     if not isinstance(value, dict):
         return value
     members = cast("dict[str, Any]", value)

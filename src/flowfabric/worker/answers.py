@@ -16,6 +16,7 @@ from flowfabric.contract.people import person_key
 from flowfabric.contract.signal import SignalInfo
 from flowfabric.contract.states import FailureClass
 from flowfabric.contract.step import StepInfo
+from flowfabric.payloads.files import described, has_files, with_files
 from flowfabric.worker.errors import HandlerError, PermanentError
 from flowfabric.worker.set_order import encode_in_order
 
@@ -157,7 +158,7 @@ def encode_about(name: str, about: object) -> Payload | None:
     if isinstance(about, bytes | bytearray):
         return Payload(bytes(about), BINARY_CONTENT_TYPE)
     try:
-        return Payload(encode_in_order(about, by_value=True), JSON_CONTENT_TYPE)
+        return Payload(described(encode_in_order(about, by_value=True)), JSON_CONTENT_TYPE)
     except ValueError as error:
         raise PermanentError(
             f"what {name!r} is about cannot be shown: {error}", category="step_encode_error"
@@ -169,6 +170,7 @@ def signal_of(info: SignalInfo) -> Signal:
     payload = info.payload
     is_json = payload.content_type == JSON_CONTENT_TYPE
     value = msgspec.json.decode(payload.data) if is_json else payload.data
+    value = with_files(value) if has_files(payload.data) else value
     return Signal(name=info.name, value=value, source=info.source, at_ms=info.accepted_at_ms, via=info.via)
 
 
@@ -191,11 +193,13 @@ def storable(signals: Iterable[Signal]) -> list[Signal]:
 
 def signals_in(step: StepInfo) -> Signals:
     """Return the signals that a wait was answered with."""
-    return Signals(signals=tuple(map(_decode_signal, _STORED.decode(step.payload.data))))
+    data = step.payload.data
+    return Signals(signals=tuple(_decode_signal(each, data) for each in _STORED.decode(data)))
 
 
-def _decode_signal(stored: _StoredSignal) -> Signal:
+def _decode_signal(stored: _StoredSignal, data: bytes) -> Signal:
     value = base64.b64decode(stored.value) if stored.is_bytes else stored.value
+    value = with_files(value) if has_files(data) else value
     return Signal(name=stored.name, value=value, source=stored.source, at_ms=stored.at_ms, via=stored.via)
 
 

@@ -81,6 +81,8 @@ class Joined(Several[Any]):
 
     def decode_result(self, result: Payload, /) -> Any:
         """Decode a result, with its winners or without."""
+        if result.content_type != JSON_CONTENT_TYPE:  # of a single winner, if it was encrypted or large
+            return result.data
         found = WithWinners({}, msgspec.Raw(result.data))
         if self.mixed_joins:
             with suppress(msgspec.ValidationError):

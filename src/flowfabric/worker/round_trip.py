@@ -15,6 +15,7 @@ from functools import cache
 from pathlib import PurePath
 from typing import Annotated, Any, Final
 
+from flowfabric.payloads.files import File
 from flowfabric.worker.models import as_model
 
 _NO_HINTS: Final[Mapping[str, Any]] = {}
@@ -120,6 +121,8 @@ def _are_equal(given: Any, arrived: Any) -> bool:
     try:
         if given == arrived or (given != given and arrived != arrived):  # noqa: PLR0124 -- NaN, also of Decimal
             return True
+        if isinstance(given, File):  # it may have been sent since
+            return isinstance(arrived, File)
         if isinstance(given, PurePath):
             return str(given) == str(arrived)
         if isinstance(given, datetime) and isinstance(arrived, datetime) and given.tzinfo and arrived.tzinfo:

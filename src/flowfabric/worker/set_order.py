@@ -5,7 +5,8 @@ Approvals, idempotency keys, calls and frames compare such bytes with stored one
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from typing import Any, Final, cast
 
 import msgspec
@@ -29,6 +30,19 @@ def encode_in_order(value: object, *, whole: bool = True, by_value: bool = False
     if b"[" not in data or not _has_set(value):
         return data
     return msgspec.json.encode(_in_order(value, msgspec.json.decode(data), by_value=by_value))
+
+
+def stable_order(items: Iterable[Any]) -> list[int] | None:
+    """Return the positions of a set's members in an order that every process finds; None if their own is such."""
+    members = [*items] if isinstance(items, _SETS) else []
+    if not _are_numbers(members):
+        with suppress(ValueError):  # they are refused as arguments
+            return sorted(range(len(members)), key=[*map(encode_in_order, members)].__getitem__)
+    return None
+
+
+def _are_numbers(members: list[Any]) -> bool:
+    return all(isinstance(each, int | float) for each in members)
 
 
 def _parts_of(value: Any) -> _Parts:
@@ -79,7 +93,7 @@ def _in_order(value: Any, plain: Any, *, by_value: bool) -> Any:
 
 
 def _sorted(members: list[Any], written: list[Any], *, by_value: bool) -> list[Any]:
-    if not by_value and all(isinstance(each, int | float) for each in members):
+    if not by_value and _are_numbers(members):
         return written
     keys = members if by_value and not any(isinstance(each, _SETS) for each in members) else written
     try:

@@ -1,0 +1,123 @@
+"""A file is the same at each start of a task, also in another process, and tests with `ff` can pass one."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from flowfabric import App, Context, File, StepFailed, SyncContext
+from flowfabric.contract.flow_graph import FlowMember
+from flowfabric.contract.payloads import Payload
+from flowfabric.payloads import files
+from flowfabric.payloads.envelope import Reference
+from flowfabric.worker.answers import encode_about
+from flowfabric.worker.changed_calls import compare_arguments
+from tests.payloads.conftest import working
+
+app = App("scans")
+seen: list[object] = []
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    seen.clear()
+    return app
+
+
+class Page(NamedTuple):
+    file: File
+    number: int
+
+
+def render(path: str, number: int) -> Page:
+    Path(path).write_text(f"page {number}")
+    return Page(File.at(path), number)
+
+
+async def text_of(file: File) -> bytes:
+    return b"".join([piece async for piece in file.read()])
+
+
+@app.task
+async def printed(ctx: Context, path: str) -> None:
+    pages = [await ctx.step(f"page {number}", render, path, number) for number in range(2)]
+    Path(path).unlink(missing_ok=True)
+    seen.append([await text_of(page.file) for page in pages])
+    await ctx.sleep("dry", 1)
+
+
+@app.task
+def printed_plainly(ctx: SyncContext, path: str) -> None:
+    pages = [ctx.step(f"page {number}", render, path, number) for number in range(2)]
+    seen.append([page.file.save_sync(path).read_bytes() for page in pages])
+    ctx.sleep("dry", 1)
+
+
+@pytest.mark.parametrize("task", [printed, printed_plainly])
+async def test_a_step_returns_the_same_file_at_each_start(ff, folder, keys, tmp_path, task, caplog) -> None:
+    await (await ff.submit(task, path=str(tmp_path / "out"))).result()
+    assert seen == [[b"page 0", b"page 1"]] * 2
+    assert not caplog.messages
+
+
+@app.task(process=True)
+def printed_apart(ctx: SyncContext, path: str) -> File:
+    first = ctx.step("page 0", render, path, 0).file
+    ctx.step("page 1", render, path, 1)
+    assert first.size == len("page 0")
+    return first
+
+
+async def test_so_does_one_in_a_process_of_its_own(folder, keys, tmp_path) -> None:
+    async with working(f"sqlite:///{tmp_path / 'store.db'}", app, tmp_path) as client:
+        run = await client.submit(printed_apart, str(tmp_path / "out"))
+        assert await text_of(await run.result(timeout="60s")) == b"page 0"
+
+
+@app.task
+async def lost(ctx: Context, path: str) -> str:
+    def render_and_tidy() -> Page:
+        seen.append(page := render(path, 0))
+        Path(path).unlink()
+        return page
+
+    with pytest.raises(StepFailed, match="cannot be read") as failed:
+        await ctx.step("page", render_and_tidy)
+    await ctx.sleep("dry", 1)
+    return failed.value.category
+
+
+async def test_a_file_that_is_gone_is_a_failure_of_its_step(ff, folder, tmp_path) -> None:
+    assert await (await ff.submit(lost, path=str(tmp_path / "out"))).result() == "step_encode_error"
+    assert len(seen) == 1
+
+
+@app.task
+async def reviewed(ctx: Context, scan: File) -> File:
+    seen.append(json.loads(encode_about("review", [scan]).data))
+    await ctx.wait_for_signal("review", about=[scan])
+    return scan
+
+
+async def test_another_process_goes_on_after_an_approval_of_a_file(ff, folder, tmp_path, monkeypatch) -> None:
+    (path := tmp_path / "scan").write_bytes(b"scan")
+    run = await ff.submit(reviewed, File.at(path, "image/png"))
+    monkeypatch.setattr(files, "_secret", "of another process")
+    await run.approve()
+    assert await text_of(await run.result()) == b"scan"
+    assert seen == [[{"type": "image/png", "bytes": 4, "sha256": hashlib.sha256(b"scan").hexdigest()}]] * 2
+
+
+def test_a_copy_of_a_file_is_the_same_argument() -> None:
+    def arguments(run: str, digest: str) -> Payload:
+        return Payload(
+            b'{"scan":%s}' % files.json_of(Reference(run=run, digest=digest, bytes=4, is_file=True))
+        )
+
+    member = FlowMember(name="task", kind="reviewed", input=arguments("callee", "1"))
+    assert compare_arguments(arguments("caller", "1"), member) == ""
+    assert compare_arguments(arguments("caller", "2"), member) == "another `scan`"
