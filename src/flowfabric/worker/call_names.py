@@ -6,6 +6,12 @@ from collections.abc import Container, Iterable, Sequence
 from typing import Any
 
 from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.step import UNDOER
+
+
+def usable(names: Sequence[str]) -> Sequence[str]:
+    """Return a call's name and its former ones. The run that undoes the caller has a name that no call may take."""
+    return (f"{UNDOER} (called)", *names) if names[0] == UNDOER else names
 
 
 class CallNames:
