@@ -46,6 +46,14 @@ def drop_error(work: asyncio.Future[Any]) -> None:
         work.exception()
 
 
+def cancels_of(task: asyncio.Task[Any] | None) -> int:
+    """Return a task's count of cancels, to compare it with a later one.
+
+    The count alone says little: before Python 3.13 a task group that has failed leaves it raised for good.
+    """
+    return task.cancelling() if task is not None else 0
+
+
 def is_cancelling() -> bool:
     """Say whether the current task was cancelled itself, and not only something that it awaited."""
     task = asyncio.current_task()

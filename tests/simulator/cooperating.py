@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 from collections.abc import AsyncIterator
 from concurrent.futures import Future
 from typing import Any
 
 from flowfabric import StepFailed
+from flowfabric.deadlines import take_cancellation
 from tests.simulator.branching import Branching, Item, cut
 from tests.simulator.loop import PROCESS, Loop, blocking
 
@@ -30,6 +32,8 @@ class Cooperating(Branching):
             if "gather" in repr(item) or "as_completed" in repr(item):
                 self.note("leaves_behind")
             value = ["failed", len(failed.exceptions)]
+            if sys.version_info < (3, 11, 3) and not self.is_plain:
+                take_cancellation()  # a task group leaves one behind, and `asyncio.timeout` fails of that
         return value
 
     async def do_threads(self, item: Item) -> Any:

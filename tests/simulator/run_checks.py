@@ -162,7 +162,7 @@ def check_values(outcome: Outcome, history: History) -> None:
         if was.value != note.value and not was.name.startswith(WITHOUT_TIMERS):
             is_open = is_open or not _has_gone_on(history, was)
         if was.value != note.value and "call" in str(was.value):  # a result that is not kept is read again
-            is_open = is_open or _has_rerun_below(outcome, note.run)
+            is_open = is_open or _has_rerun_below(outcome, history, note.run)
         if was.value != note.value and was.attempt != note.attempt and history.counts[note.run, "note fails"]:
             # A branch that failed outside of steps takes its numbered names later, or not at all.
             is_open = is_open or any(
@@ -178,13 +178,17 @@ def check_details(outcome: Outcome, history: History) -> None:
     for note in history.notes["sees"]:
         was = first.setdefault((note.run, note.name, note.life, note.attempt), note)
         is_judged = outcome.is_one_story(note.run)
-        if was.whole != note.whole and is_judged and not _has_rerun_below(outcome, note.run):
+        if was.whole != note.whole and is_judged and not _has_rerun_below(outcome, history, note.run):
             history.violate(
                 f"details change: {note.name.rstrip('m0123456789.')}", (was.whole, note.whole), note.run
             )
 
 
-def _has_rerun_below(outcome: Outcome, run: str) -> bool:
+def _has_rerun_below(outcome: Outcome, history: History, run: str) -> bool:
+    calls = (call for call in history.called("flow.call") if call.is_ok and call.command.execution_id == run)
+    replayed = {command.execution_id for command in history.requested("execution.replay")}
+    if any(call.reply.child_id in replayed for call in calls):  # retention may have removed it
+        return True
     rerun = (each for each in outcome.runs if outcome.was_rerun(each))
     return any(above.info.execution_id == run for each in rerun for above in outcome.lineage(each))
 

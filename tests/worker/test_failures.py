@@ -107,8 +107,20 @@ async def collects_a_leak(ctx: Context) -> str:
     return type(found).__name__
 
 
-async def test_a_cancel_from_inside_of_a_step_is_its_failure(ff: Lab) -> None:
-    assert (await (await ff.submit(collects_a_leak)).result(), tries) == ("StepFailed", ["leak"])
+@app.task
+async def meets_a_leak_after_a_group(ctx: Context) -> str:
+    """Before Python 3.13 the group leaves a cancel of the task counted."""
+    with suppress(ExceptionGroup):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(ctx.step("parse", int, "x"))
+    with pytest.raises(StepFailed) as failed:
+        await ctx.step("fetch", leak_a_cancel)
+    return failed.typename
+
+
+@pytest.mark.parametrize("task", [collects_a_leak, meets_a_leak_after_a_group])
+async def test_a_cancel_from_inside_of_a_step_is_its_failure(ff: Lab, task) -> None:
+    assert (await (await ff.submit(task)).result(), tries) == ("StepFailed", ["leak"])
 
 
 @app.task

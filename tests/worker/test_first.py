@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -87,6 +88,48 @@ async def test_a_wait_or_a_time(ff: Lab, days: int, expected: list[Any]) -> None
     assert await outcome(run) == expected
     assert "first of reply" in [step.name for step in await run.steps()]
     assert await log_of(ff, run) == []
+
+
+async def survive_a_group(ctx: Context) -> None:
+    with suppress(ExceptionGroup):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(ctx.step("slow", work, "slow", -1))
+    await ctx.step("tidy", work, "tidy", 10)
+
+
+async def clean_up_after_a_limit(ctx: Context) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(1):
+            try:
+                await ctx.step("slow", work, "slow", 10)
+            finally:
+                await ctx.step("tidy", work, "tidy", 10)
+
+
+@pytest.mark.parametrize("before", [survive_a_group, clean_up_after_a_limit])
+async def test_a_loser_is_cancelled_also_after_a_cancel_of_its_own(ff: Lab, before) -> None:
+    async def branch(ctx: Context) -> None:
+        await before(ctx)
+        await ctx.step("buy", work, "buy", 0)
+
+    run = await start(ff, lambda ctx: ctx.first("offer", buy=branch(ctx), late=5))
+    assert (await outcome(run), called) == (["late", None], {"slow": 1, "tidy": 1})
+
+
+async def test_a_cancel_of_the_whole_race_cuts_no_cleanup_off(ff: Lab) -> None:
+    async def branch(ctx: Context, seconds: int) -> None:
+        try:
+            await ctx.step(f"ask {seconds}", work, f"ask {seconds}", 60)
+        finally:
+            tidied.add(await ctx.step(f"tidy {seconds}", work, f"tidy {seconds}", seconds))
+
+    async def body(ctx: Context) -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(ctx.first("offer", one=branch(ctx, 1), other=branch(ctx, 5)), 10)
+
+    tidied = set()
+    await outcome(await start(ff, body))
+    assert tidied == {"tidy 1", "tidy 5"}
 
 
 @pytest.mark.parametrize("winner", ["step", "time", "date", "call", "signal"])

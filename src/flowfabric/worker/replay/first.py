@@ -19,6 +19,7 @@ import msgspec
 from flowfabric.client.durations import Duration, instant_ms, milliseconds
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.step import StepDone
+from flowfabric.deadlines import cancels_of
 from flowfabric.worker.errors import PermanentError
 
 if TYPE_CHECKING:
@@ -38,6 +39,8 @@ class _Race:
         """The winner of an earlier start."""
         self.winner: str | None = None
         self.tasks: dict[str, asyncio.Task[Any]] = {}
+        self._owner: Final = asyncio.current_task()
+        self._cancels: Final = cancels_of(self._owner)
 
     async def run(self, label: str, branch: Awaitable[Any]) -> Any:
         _BRANCHES.set((*_BRANCHES.get(), (self, label)))
@@ -53,8 +56,9 @@ class _Race:
             if self.winner is None and self.stored in (None, label):
                 self.winner = label
                 # At once: a branch whose event came in the same turn must not take it, or a message would be lost.
+                # A cancel of the whole race has reached all branches, and a second one would cut their cleanups off.
                 for other, task in self.tasks.items():
-                    if other != label and not task.cancelling():
+                    if other != label and cancels_of(self._owner) <= self._cancels:
                         task.cancel()
 
 
