@@ -123,3 +123,51 @@ async def test_a_refused_step_may_be_begun_again(ff) -> None:
     await raise_limit(ff)
     await run.signal("raised 0")
     assert (await run.result(), paid) == (1, ["first", "second"])
+
+
+@app.task(budget="tokens")
+async def pauses_later(ctx: Context) -> str:
+    async with ctx.reserve(tokens=10):
+        way = await ctx.step("draft", buy, ctx, "draft")
+    await ctx.sleep("nap", 1)
+    if "paused" not in paid:
+        paid.append("paused")
+        await ctx.delay(1)
+    return way
+
+
+@pytest.mark.parametrize("how", ["fail", "wait", "ask"])
+async def test_a_run_waits_for_no_reservation_that_a_replay_did_without(ff, how) -> None:
+    run = await begin(ff, pauses_later, 15, how)
+    await ff.advance(seconds=5)
+    assert (await run.state, await run.result()) == ("completed", "draft")
+
+
+@app.task(budget="tokens")
+async def does_without(ctx: Context) -> str:
+    try:
+        async with ctx.reserve(tokens=10):
+            return "reserved"
+    except BudgetExhausted:
+        if not ctx.is_resumed:
+            await ctx.delay(1)
+        return "refused"
+
+
+async def test_a_caught_refusal_does_not_fail_the_next_start(ff) -> None:
+    assert await (await begin(ff, does_without, 5, "fail")).result() == "refused"
+
+
+@app.task(budget="tokens")
+async def needs_less_later(ctx: Context) -> None:
+    paid.append("start")
+    async with ctx.reserve(tokens=1 if ctx.is_resumed else 10):
+        pass
+
+
+async def test_a_run_that_waits_for_a_reservation_tries_again_after_an_hour(ff) -> None:
+    run = await begin(ff, needs_less_later, 5, "wait")
+    await ff.advance(minutes=55)
+    assert paid == ["start"]
+    await ff.advance(minutes=10)
+    assert await run.state == "completed"

@@ -298,9 +298,9 @@ def _retry_at_ms(book: Book, holder: Holder, held: Sequence[Held]) -> int:
 
 def _remember_wanted(book: Book, holder: Holder) -> None:
     """Remember a refused reservation for a while, without any share."""
-    book.hold(
-        holder.execution_id, replace(holder, shares={}, check_at_ms=book.now_ms + limits.WANTED_KEPT_MS)
-    )
+    is_running = any(share.runs for share in holder.shares.values())
+    until_ms = book.now_ms + limits.WANTED_KEPT_MS if is_running else holder.check_at_ms
+    book.hold(holder.execution_id, replace(holder, shares={}, check_at_ms=until_ms))
 
 
 def resumable(book: Book, key: str) -> list[ExecutionId]:

@@ -138,14 +138,16 @@ def reserve(book: Book, command: BudgetReserve) -> UsageApplied | HardBreach:
             continue
         after = rules.reserve(limit, before, amounts)
         if isinstance(after, Held):
-            wanted = rules.add(share.reserved, command.amounts)
+            # Only a run that pauses waits for it. Any other may go on without.
+            wanted = rules.add(share.reserved, command.amounts) if after.on_hard_limit == "wait" else {}
             book.hold(command.execution_id, replace(holder, wanted=wanted, refused_by=key))
             return breach(book, key, limit, after)
         changes.append((key, after))
         shares[key] = replace(share, reserved=rules.add(share.reserved, amounts))
     for key, standing in changes:
         book.stand(key, standing)
-    book.hold(command.execution_id, _remembering(replace(holder, shares=shares), command.report_id))
+    holder = replace(holder, shares=shares, wanted={} if command.give_back else holder.wanted)
+    book.hold(command.execution_id, _remembering(holder, command.report_id))
     return UsageApplied()
 
 
