@@ -7,8 +7,9 @@ from contextlib import suppress
 
 import pytest
 
-from flowfabric import App, Client, Context, distinct
+from flowfabric import App, Client, Context, PermanentError, StepFailed, distinct
 from flowfabric.contract.states import PublicState
+from flowfabric.contract.step import StepList
 
 app = App("branches")
 paid: list[int] = []
@@ -170,3 +171,130 @@ async def renews(ctx: Context, life: int = 0) -> int:
 
 async def test_a_branch_that_begins_anew_counts_also_if_the_task_returns(ff) -> None:
     assert await (await ff.submit(renews)).result() == 1
+
+
+@app.task
+async def delays_beside_steps(ctx: Context, how: str) -> None:
+    async def slow() -> None:
+        paid.append(1)
+        await asyncio.sleep(5)  # sleeps: by virtual time
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(ctx.step("slow", slow))
+        await ctx.step("quick", asyncio.sleep, 1)
+        if not ctx.is_resumed:
+            await (ctx.delay("1m") if how == "delay" else ctx.wait_children())
+
+
+@pytest.mark.parametrize("how", ["delay", "wait_children"])
+async def test_a_pause_of_the_task_itself_lets_the_steps_of_its_group_finish(ff, how) -> None:
+    await (await ff.submit(delays_beside_steps, how=how)).result()
+    assert paid == [1]
+
+
+PAUSES = {
+    "delay": delay_once,
+    "sleep": lambda ctx: ctx.sleep("nap", "1m"),
+}
+
+
+async def in_group(pause) -> None:
+    async with asyncio.TaskGroup() as group:
+        group.create_task(pause)
+
+
+async def in_gather(pause) -> None:
+    await asyncio.gather(pause, return_exceptions=True)
+
+
+async def in_wait(pause) -> None:
+    await asyncio.wait([asyncio.create_task(pause)])
+
+
+async def in_cleanup(pause) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(1):
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await pause
+
+
+PLACES = {each.__name__: each for each in (in_group, in_gather, in_wait, in_cleanup)}
+
+
+@app.task
+async def pauses_deep_down(ctx: Context, pause: str, place: str) -> None:
+    async def branch() -> None:
+        await PLACES[place](PAUSES[pause](ctx))
+        paid.append(int(ctx.is_resumed))
+
+    await in_wait(branch())
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("pause", PAUSES)
+async def test_no_branch_goes_on_past_a_pause(ff, pause, place) -> None:
+    await (await ff.submit(pauses_deep_down, pause=pause, place=place)).result()
+    assert paid == [1]
+
+
+@app.task
+async def fails_beside_a_pause(ctx: Context, pause: str, is_in_cleanup: bool) -> str:
+    async def refuse() -> None:
+        await asyncio.sleep(1)  # sleeps: by virtual time
+        raise PermanentError("no")
+
+    async def other() -> None:
+        try:
+            if is_in_cleanup:
+                await ctx.step("work", asyncio.sleep, 9)
+        finally:
+            await PAUSES[pause](ctx)
+            paid.append(1)
+
+    outcome = "done"
+    try:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(ctx.step("refuse", refuse))
+            group.create_task(other())
+    except* StepFailed:
+        outcome = "failed"
+    return outcome
+
+
+@pytest.mark.parametrize("is_in_cleanup", [False, True])
+@pytest.mark.parametrize("pause", PAUSES)
+async def test_a_task_group_that_fails_swallows_no_pause(ff, pause, is_in_cleanup) -> None:
+    run = await ff.submit(fails_beside_a_pause, pause=pause, is_in_cleanup=is_in_cleanup)
+    assert (await run.result(), paid) == ("failed", [1] * is_in_cleanup)
+
+
+CLEANUPS = {
+    "callback": lambda ctx: ctx.callback("refund", timeout="1h"),
+    "wait": lambda ctx: ctx.wait_for_signal("refund", timeout="1h"),
+    "sleep": lambda ctx: ctx.sleep("refund", "1h"),
+    "inbox": lambda ctx: ctx.inbox("refund").get(timeout="1h"),
+    "first": lambda ctx: ctx.first("refund", late="1h"),
+    "step": lambda ctx: ctx.step("refund", paid.append, 1),
+    "key": lambda ctx: ctx.step_key("refund"),
+    "undo": lambda ctx: ctx.undo("refund", print),
+    "call": lambda ctx: ctx.call(leaves_behind),
+    "submit": lambda ctx: ctx.submit(leaves_behind),
+}
+
+
+@app.task
+async def cleans_up(ctx: Context, cleanup: str) -> None:
+    try:
+        await ctx.wait_for_signal("answer")
+    finally:
+        await CLEANUPS[cleanup](ctx)
+
+
+@pytest.mark.parametrize("cleanup", CLEANUPS)
+async def test_a_cleanup_stores_nothing_while_its_task_pauses(ff, cleanup) -> None:
+    run = await ff.submit(cleans_up, cleanup=cleanup)
+    await ff.advance(seconds=1)
+    journal = await ff.backend.step.list(StepList(execution_id=run.id))
+    assert ([each.key for each in journal.waitpoints], journal.steps, paid) == (["answer"], (), [])

@@ -82,6 +82,8 @@ class Paused(BaseException):
         """When to continue, on the store's clock; None waits for the runs this one depends on."""
         self.suspend: Suspend | None = None
         """The suspension, if it waits for a signal or a name's own time."""
+        self.is_in_cleanup: bool = False
+        """It comes from a cancelled branch. A task group that has failed raises its errors in its place."""
 
 
 PauseRequested = Paused

@@ -14,11 +14,14 @@ import msgspec
 from flowfabric.contract.errors import FlowFabricError, from_code
 from flowfabric.contract.lease import Lease
 from flowfabric.contract.operations import OPERATIONS
+from flowfabric.payloads.reading import KeyMissing, ValueMissing
 from flowfabric.telemetry import log
 from flowfabric.worker.attempt import Ending
 from flowfabric.worker.handing_back import Past
 
 HEAD: Final = struct.Struct("!I")
+_WITHOUT_CODE: Final = {kind.__name__: kind for kind in (KeyMissing, ValueMissing)}
+"""Errors that leave a run to another worker. Their code is that of `Corrupt`, which fails it."""
 
 
 class Source(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,6 +71,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     reply: bytes = b""
     error: tuple[str, str, dict[str, Any]] | None = None
     """Code, message and details."""
+    error_type: str = ""
 
 
 class Call(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -118,7 +122,8 @@ def command_of(call: Call) -> Any:
 def answer_of(number: int, reply: msgspec.Struct | FlowFabricError) -> Answer:
     """Write a reply, or the error instead."""
     if isinstance(reply, FlowFabricError):
-        return Answer(number=number, error=(reply.code, reply.message, dict(reply.details)))
+        error = reply.code, reply.message, dict(reply.details)
+        return Answer(number=number, error=error, error_type=type(reply).__name__)
     return Answer(number=number, reply_type=type(reply).__name__, reply=_ENCODER.encode(reply))
 
 
@@ -128,7 +133,8 @@ def reply_of(operation: str, answer: Answer) -> Any:
     Raises: the operation's error.
     """
     if answer.error is not None:
-        raise from_code(*answer.error)
+        kind = _WITHOUT_CODE.get(answer.error_type)
+        raise kind(answer.error[1]) if kind is not None else from_code(*answer.error)
     return _decode(answer.reply, OPERATIONS[operation].replies, answer.reply_type)
 
 

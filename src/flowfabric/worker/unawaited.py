@@ -22,6 +22,7 @@ from typing import Any, Final, Literal, TypeVar, cast
 import msgspec
 
 from flowfabric.worker.attempt import CURRENT, Attempt
+from flowfabric.worker.branches import Task, with_creators
 from flowfabric.worker.errors import PermanentError
 from flowfabric.worker.task_output import TaskLog
 
@@ -147,7 +148,7 @@ def look_back(run: Attempt) -> None:
         return
     tasks = asyncio.all_tasks()
     scheduled = _awaited_by(tasks)
-    goes_on = _awaited_by([task for task in tasks if not task.cancelling()])
+    goes_on = _awaited_by([task for task in tasks if not _is_ending(run, task)])
     for each in calls:
         if each.coroutine not in scheduled and _has_not_begun(each):
             _report(run, each)
@@ -155,6 +156,12 @@ def look_back(run: Attempt) -> None:
             TaskLog(run).warning(
                 f"{each.place} had not ended when the task returned, and its result is lost: await it, or cancel it"
             )
+
+
+def _is_ending(run: Attempt, task: Task) -> bool:
+    """Say whether a task is cancelled, or a creator that has yet to pass its cancel on."""
+    line = with_creators(run.branches, [task])
+    return any(each is not run.own_task and each.cancelling() and not each.done() for each in line)
 
 
 def let_go(run: Attempt) -> None:

@@ -1,7 +1,8 @@
 """`ctx.first`: run several branches, return the first to end, and store which one it was.
 
 Every start runs all branches, so that their names, inboxes and timers count alike. Once the choice is stored, only its
-branch can win, and the others begin nothing new.
+branch can win, and the others begin nothing new. A branch may win before the ones after it have begun. That choice has
+an entry of another name, and they never begin.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import msgspec
 
 from flowfabric.client.durations import Duration, instant_ms, milliseconds
 from flowfabric.contract.errors import Misuse
-from flowfabric.contract.step import StepDone
+from flowfabric.contract.step import StepDone, short_name
 from flowfabric.deadlines import cancels_of
 from flowfabric.worker.errors import PermanentError
 
@@ -38,11 +39,13 @@ class _Race:
         self.stored: str | None = stored
         """The winner of an earlier start."""
         self.winner: str | None = None
+        self.begun: int = 0
         self.tasks: dict[str, asyncio.Task[Any]] = {}
         self._owner: Final = asyncio.current_task()
         self._cancels: Final = cancels_of(self._owner)
 
     async def run(self, label: str, branch: Awaitable[Any]) -> Any:
+        self.begun += 1
         _BRANCHES.set((*_BRANCHES.get(), (self, label)))
         next_round = asyncio.get_running_loop().create_future()
         next_round.get_loop().call_soon(next_round.set_result, None)
@@ -76,16 +79,21 @@ async def first(
     steps: Steps, name: str, branches: Mapping[str, Awaitable[Any] | Time], sleep: Sleep
 ) -> tuple[str, Any]:
     """Return the label and the result of the branch that ends first, or raise its error."""
-    entry = f"first of {name}"
+    entry, at_once = f"first of {name}", short_name(f"first of {name}") + ": at once"
     pending: list[object] = [each for each in (name, *branches.values()) if inspect.isawaitable(each)]
     try:
         _check(name, entry, branches)
         steps.check_unused(entry)
+        steps.check_unused(at_once)
+        if at_once in (await steps.journal.read()).steps:
+            entry = at_once
         race = _Race(await _read_winner(steps, entry, branches), partial(steps.sequencer.catch_up, entry))
         for label, branch in branches.items():
             if isinstance(branch, Time):
                 pending.append(branch := sleep(f"{name}: {label}", branch))
             race.tasks[label] = asyncio.create_task(race.run(label, branch))
+            if entry == at_once and label == race.stored:
+                break
         await asyncio.gather(*race.tasks.values(), return_exceptions=True)
     finally:
         for each in pending:
@@ -95,6 +103,8 @@ async def first(
                 each.cancel()
     assert race.winner is not None, "the last branch to end wins, or the stored one"
     value = race.tasks[race.winner].result()
+    if race.stored is None and race.begun < len(branches):
+        entry = at_once
     if await steps.begin(entry) is None:
         await steps.succeed(entry, steps.now_ms(), race.winner)
     return race.winner, value

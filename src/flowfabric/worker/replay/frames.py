@@ -61,7 +61,8 @@ class WrittenFrames:
         return found
 
     async def _read(self) -> list[str]:
-        steps = (await steps_of(self._run).journal.read()).written if self._run.is_resumed else ()
+        # Not `is_resumed`: a worker that could not read a step has handed the run back after these frames.
+        steps = (await steps_of(self._run).journal.read()).written if self._run.lease.resumed else ()
         if self._known is None:
             self._known = []
             for step in steps:

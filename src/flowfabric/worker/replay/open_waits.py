@@ -20,15 +20,13 @@ from flowfabric.contract.errors import FlowFabricError
 from flowfabric.contract.relations import called_by
 from flowfabric.contract.states import TerminalOutcome
 from flowfabric.contract.suspension import Suspend, SuspensionReason, TimeoutBehavior
+from flowfabric.deadlines import cancels_of
+from flowfabric.worker.branches import ROUNDS_BEFORE_PAUSE, stop, with_creators
 from flowfabric.worker.errors import HandlerError, PauseRequested
 from flowfabric.worker.replay.outside_steps import warn_if_cut_off
 
 if TYPE_CHECKING:
     from flowfabric.worker.steps import Steps
-
-TURNS_BEFORE_WAITING: Final = 20
-"""Turns of the event loop that other tasks of the handler get to begin a step, before it waits."""
-
 
 CALLS: Final[set[CodeType]] = set()
 """The coroutines that only call another task."""
@@ -72,6 +70,8 @@ class OpenWaits:
         """Return how this start of the handler ends, once it only waits; None when it is time to look again."""
         how: asyncio.Future[PauseRequested] = asyncio.get_running_loop().create_future()
         self._open[wait.name] = _Waiter(wait, how, asyncio.current_task())
+        if self._is_closed:
+            how.cancel()
         self.consider()
         try:
             while wait.look_after_s is not None and not how.done():
@@ -132,10 +132,8 @@ class OpenWaits:
         # The handler's next call raises the same error.
         with suppress(FlowFabricError, HandlerError, asyncio.CancelledError):
             await self._steps.failures.keep()
-        for _ in range(TURNS_BEFORE_WAITING):
+        for _ in range(ROUNDS_BEFORE_PAUSE):
             await asyncio.sleep(0)
-            if self._run.ended:  # as by a timeout: a plain function would wait here for ever
-                self.close()
             if self._steps.running or self._run.ended:
                 self._considering = None
                 return
@@ -148,17 +146,20 @@ class OpenWaits:
         timers = self._steps.sequencer.set_timers if is_endless else ()
         warn_if_cut_off(self._run, called_by(name) or name, {waiter.task for waiter in waits}, timers)
         own, gathered = self._run.own_task, set[str]()
+        tasks = with_creators(self._run.branches, (waiter.task for waiter in waits))
+        is_in_cleanup = any(map(cancels_of, tasks))
         if own is not None and all(waiter.task is not own for waiter in waits):
             gathered = _cancel_and_find_gathered(own, waits)
         # A delayed branch has more to do, and the waits begin again with it.
         pause = self._run.pause or self.suspend([waiter.wait for waiter in waits], gathered)
         self._run.is_leaving = True
         for waiter in waits:
-            if own is not None and waiter.task is not own:
-                # Others may take an exception for a result, as `gather(return_exceptions=True)` does, or not look.
-                waiter.how.cancel()
-            elif not waiter.how.done():
+            if own in (None, waiter.task) and not waiter.how.done():
                 waiter.how.set_result(pause)
+        if own is not None:
+            # Branches get no exception: `gather(return_exceptions=True)` would make it a result.
+            pause.is_in_cleanup = is_in_cleanup and all(waiter.task is not own for waiter in waits)
+            stop(each for each in tasks if each is not own)
 
 
 def _cancel_and_find_gathered(own: asyncio.Task[Any], waiters: Sequence[_Waiter]) -> set[str]:

@@ -11,9 +11,10 @@ from collections.abc import Collection, Iterable, Iterator
 from functools import cache
 from pathlib import PurePath
 from types import FrameType
-from typing import Any, Final
+from typing import Final
 
 from flowfabric.worker.attempt import Attempt
+from flowfabric.worker.branches import Task, with_creators
 from flowfabric.worker.replay.timers import Timer
 from flowfabric.worker.task_output import TaskLog
 
@@ -26,8 +27,6 @@ _WAITS_FOR_BRANCHES: Final = (
 )
 """Modules in which a branch waits for other branches, except in `asyncio.sleep`."""
 
-Task = asyncio.Task[Any]
-
 
 def warn_if_cut_off(
     run: Attempt, name: str, waiting: Collection[Task | None], limits: Iterable[Timer]
@@ -36,11 +35,7 @@ def warn_if_cut_off(
     if run.own_task is None or run.is_past:
         return
     branches = run.branches or {}
-    above: set[Task] = set()
-    for task in waiting:
-        while task is not None and task not in above:
-            above.add(task)
-            task = branches.get(task)
+    above = set(with_creators(branches, waiting))
     if lines := [timer.site.line for timer in limits if timer.task in above and not timer.site.is_sleep]:
         place = f" in line {max(lines)}" if max(lines) else ""
         TaskLog(run).warning(

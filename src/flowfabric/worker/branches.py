@@ -1,0 +1,40 @@
+"""The asyncio tasks that a handler creates outside of steps, and how a pause stops them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from flowfabric.deadlines import drop_error
+
+Task = asyncio.Task[Any]
+Branches = Mapping[Task, Task | None]
+"""Each task with the one that created it."""
+
+ROUNDS_BEFORE_PAUSE: Final = 20
+"""Rounds of the event loop in which a handler acts on its last event, before a pause stops it."""
+
+
+def with_creators(branches: Branches | None, tasks: Iterable[Task | None]) -> list[Task]:
+    """Return tasks with their creators, up to the handler's own task. Creators come first."""
+    found: dict[Task, None] = {}
+    for task in tasks:
+        line: list[Task] = []
+        while task is not None and task not in found:
+            line.append(task)
+            task = branches.get(task) if branches else None
+        found.update(dict.fromkeys(reversed(line)))
+    return [*found]
+
+
+def stop(tasks: Iterable[Task]) -> None:
+    """Cancel branches for a pause, in the order of `with_creators`.
+
+    A cancel of the handler does not pass through `asyncio.wait` or `as_completed`. A task group ignores a cancelled
+    member, and an expired `asyncio.timeout` takes a bare `CancelledError` for its own. So each task needs a cancel, or
+    it would go on without its results. A creator wakes first: a cancel that it passes on cuts off no cleanup.
+    """
+    for task in tasks:
+        task.add_done_callback(drop_error)
+        task.cancel("it waits")
