@@ -142,7 +142,8 @@ def check_stopping(outcome: Outcome, history: History) -> None:
         ends = (
             each for each in run.lease_events if each.lease_epoch == note.epoch and each.name.value in ENDS
         )
-        if (end := next(ends, None)) is not None and outcome.seconds(end.at_ms) < note.t - 0.1:
+        end = next((each for each in ends if each.reason != "marked_dead"), None)  # the dead get no notice
+        if end is not None and outcome.seconds(end.at_ms) < note.t - 0.1:
             history.violate("a step begins after its lease has ended", (note, end), note.run)
 
 

@@ -9,8 +9,10 @@ from typing import Any
 from flowfabric import Paused, StepFailed
 from flowfabric.deadlines import drop_error
 from tests.simulator.history import History
+from tests.simulator.loop import now
 
 Item = dict[str, Any]
+LOSER_ENDS_WITHIN_S = 0.5
 
 
 def cut(item: Item) -> list[Item]:
@@ -48,7 +50,11 @@ class Branching:
         if self.is_plain:
             return await self.do_gather(item)
         branches = [*map(self._start, item["items"])]
-        return [await each for each in asyncio.as_completed(branches)]
+        try:
+            return [await each for each in asyncio.as_completed(branches)]
+        except asyncio.CancelledError:
+            self.note("leaves_behind")
+            raise
 
     async def do_again(self, item: Item) -> Any:
         """Give a step, wait or call a time limit, beside a step that outlasts it. If late, begin it or another."""
@@ -74,9 +80,10 @@ class Branching:
             async with turn:
                 return await self.do(each)
 
+        is_cleanup = self.ctx._run.is_leaving
         found = await asyncio.gather(*map(branch, item["items"]), return_exceptions=True)
         for each in found:
-            if isinstance(each, Paused):
+            if isinstance(each, Paused) and not is_cleanup:
                 History.current.violate("a pause is a result", item, self.ctx.execution_id)
             if isinstance(each, BaseException) and not isinstance(each, StepFailed):
                 raise each
@@ -98,7 +105,16 @@ class Branching:
     async def do_first(self, item: Item) -> Any:
         if self.is_plain:
             return await self.do_gather(item)
-        branches = {f"branch{n}": self.do(each) for n, each in enumerate(cut(item))}
+        ends = []
+
+        async def branch(each: Item) -> Any:
+            value = await self.do(each)
+            ends.append(now())
+            if self.about["epoch"] == 1 and ends[-1] > ends[0] + LOSER_ENDS_WITHIN_S:
+                History.current.violate("a loser goes on", each, self.ctx.execution_id)
+            return value
+
+        branches = {f"branch{n}": branch(each) for n, each in enumerate(cut(item))}
         return list(await self.ctx.first(item["name"], **branches, late=item["timeout"]))
 
     async def do_within(self, item: Item) -> Any:

@@ -24,12 +24,16 @@ def _step(item: Item, suffix: object, seconds: int = 0) -> Item:
 class Cooperating(Branching):
     """A part of `tasks.Interpreter`. Plain functions do the items of `COOPERATING` one after the other."""
 
+    def cleanup_of(self, item: Item) -> Item:
+        """Return the step of a `finally` block. One that the task itself may cut off can run at any time."""
+        return _step(item, "tidying") | {"may_be_cut": 1} if "may_be_cut" in item else _step(item, "cleanup")
+
     async def do_try(self, item: Item) -> Any:
         """Go on if steps of the item have failed."""
         try:
             value = await self.do(cut(item)[0])
         except* StepFailed as failed:
-            if "gather" in repr(item) or "as_completed" in repr(item):
+            if any(each in repr(item) for each in ("gather", "as_completed", "at_once")):
                 self.note("leaves_behind")
             value = ["failed", len(failed.exceptions)]
             if sys.version_info < (3, 11, 3) and not self.is_plain:
@@ -80,7 +84,7 @@ class Cooperating(Branching):
 
     async def do_generate(self, item: Item) -> Any:
         """Take results from a generator that cleans up with a step. The event loop closes it if the task ends first."""
-        cleanup = _step(item, "cleanup")
+        cleanup = self.cleanup_of(item)
 
         async def results() -> AsyncIterator[Any]:
             try:
@@ -124,6 +128,8 @@ class Cooperating(Branching):
 
     async def do_pipeline(self, item: Item) -> Any:
         """Pass results through a short queue to a consumer, which notes how many are left behind each."""
+        if self.ctx.is_cancelled:  # in a cleanup: the consumer would wait for a cancelled producer
+            raise asyncio.CancelledError
         queue, values = asyncio.Queue(1), []
 
         async def produce() -> None:

@@ -126,11 +126,11 @@ def check_pauses(outcome: Outcome, history: History) -> None:
 def check_rates(outcome: Outcome, history: History) -> None:
     """Within any window no more tasks start than a rate allows."""
     starts = defaultdict(list)
+    asking = {each.execution_id for each in history.requested("signal.decide")}
     for note, leased_at, _ in _starts(outcome, history):
         # A run counts at its first lease, also if that is lost or handed back before the task begins.
-        is_first = note.start == 1 and (
-            note.epoch == 1 or (note.attempt == 0 and not history.had("deploy", "canary"))
-        )
+        is_later = history.had("deploy", "canary", "payloads_missing") or note.run in asking
+        is_first = note.start == 1 and (note.epoch == 1 or (note.attempt == 0 and not is_later))
         if note.kind == "rated" or (note.kind == "run_rated" and is_first):
             starts[note.kind, note.namespace].append((leased_at, note.t, note.run))
     for (kind, _), spans in starts.items():

@@ -10,6 +10,7 @@ from typing import Any
 
 from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG
 from flowfabric.contract.states import TERMINAL_STATES
+from flowfabric.worker.replay.timers import EXPIRED
 from tests.simulator.clients import BY_OPERATOR
 from tests.simulator.history import History
 from tests.simulator.loop import now
@@ -160,7 +161,7 @@ def check_values(outcome: Outcome, history: History) -> None:
         is_again = was.attempt != note.attempt or was.is_in_step
         is_open = "failed" in str(was.value) and is_again
         if was.value != note.value and not was.name.startswith(WITHOUT_TIMERS):
-            is_open = is_open or not _has_gone_on(history, was)
+            is_open = is_open or not _has_gone_on(history, was) or _is_decided_anew(history, was, note)
         if was.value != note.value and "call" in str(was.value):  # a result that is not kept is read again
             is_open = is_open or _has_rerun_below(outcome, history, note.run)
         if was.value != note.value and was.attempt != note.attempt and history.counts[note.run, "note fails"]:
@@ -191,6 +192,16 @@ def _has_rerun_below(outcome: Outcome, history: History, run: str) -> bool:
         return True
     rerun = (each for each in outcome.runs if outcome.was_rerun(each))
     return any(above.info.execution_id == run for each in rerun for above in outcome.lineage(each))
+
+
+def _is_decided_anew(history: History, was: Any, note: Any) -> bool:
+    """Whether a branch has failed an attempt outside of steps, or a failure between two notes took timers with it."""
+    if note.attempt and history.counts[note.run, "note fails"]:
+        return True
+    stores = (each.command for each in history.called("step.store") if was.t <= each.began <= note.t)
+    return any(
+        name.startswith(EXPIRED) for each in stores if each.execution_id == note.run for name in each.forget
+    )
 
 
 def _has_gone_on(history: History, note: Any) -> bool:
@@ -331,12 +342,14 @@ def check_undoing(outcome: Outcome, history: History) -> None:
     """All that a failed run promised to undo is undone, the last first. Nothing of a successful run is."""
     names: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
     first_at: dict[tuple[str, str, str], float] = {}
+    past = {(note.run, note.start) for note in history.notes["start"] if note.is_past}
     for event in ("promising", "promised", "undone"):
         for note in history.notes[event]:
             if event == "promised" and _is_of_newer_code(history, note):
                 continue
             if note.name not in names[note.run][event]:
-                first_at[note.run, event, note.name] = note.t
+                is_replayed = event == "promised" and (note.run, note.start) in past  # all in one instant
+                first_at[note.run, event, note.name] = NEVER if is_replayed else note.t
                 names[note.run][event].append(note.name)
     submitted, by_callers = _submitted_by_tasks(history), _undone_by_callers(history)
     # An operator who cancels many runs may hit one that undoes.

@@ -77,6 +77,7 @@ def draw(seed: str) -> list[Event]:
     events: list[Event] = []
     for number in range(SUBMISSIONS):
         drawer = _Drawer(random.Random(f"{seed}/run/{number}"), kinds, items)
+        drawer.is_deep = number % 4 == 3
         submission = drawer.submission(number, namespaces)
         events += [submission, *drawer.actions(submission, operations)]
     if chance.random() < 0.4:
@@ -195,6 +196,8 @@ class _Drawer:
 
     def __init__(self, chance: random.Random, kinds: list[str], items: list[str]) -> None:
         self.chance, self.kinds, self.items = chance, kinds, items
+        self.is_deep = False
+        """Branches of any kind have further ones, in three levels."""
 
     def maybe(self, share: float, **fields: Any) -> dict[str, Any]:
         """Return fields, each with one of its choices, or none of them."""
@@ -323,6 +326,8 @@ class _Drawer:
                     "collect" if do == "collect" else "gather"
                 )  # a caught `gather` leaves a step behind
                 inner += ["series", "series", together, "first", "within"] * (depth == 0 and "." not in place)
+                if self.is_deep and depth == 0 and place.count(".") < 2:
+                    inner += chance.choices([each for each in BRANCHING if each != "gather"], k=12)
                 count = 4 if do in ("pool", "window") else 2
                 item["items"] = [self.item(chance.choice(inner), f"{place}.{n}", depth) for n in range(count)]
                 if do == "background" and chance.random() < 0.5:  # both take numbered names

@@ -261,7 +261,7 @@ class Interpreter(Cooperating):
 
     async def do_finally(self, item: Item) -> Any:
         """Clean up with a step. It must not run because the task is suspended or stopped by its worker."""
-        first, cleanup = item["items"][0], {"do": "step", "name": f"{item['name']}.cleanup", "seconds": 0}
+        first, cleanup = item["items"][0], self.cleanup_of(item)
         try:
             value = await self.do(first)
         except Exception:
