@@ -16,7 +16,7 @@ import msgspec
 
 from flowfabric.contract import ids, limits
 from flowfabric.contract.backend import Stores
-from flowfabric.contract.errors import ExecutionNotFound, InvalidOffset, Refused
+from flowfabric.contract.errors import ExecutionNotFound, FlowNotFound, InvalidOffset, RouteNotFound
 from flowfabric.contract.execution import ExecutionReadState
 from flowfabric.contract.flow import FlowListMembers, MemberInfo
 from flowfabric.contract.ids import ExecutionId
@@ -27,19 +27,20 @@ from flowfabric.contract.step import UNDOER
 from flowfabric.deadlines import within
 
 LOOK_EVERY_S: Final = 0.5
-"""So often it is looked for what has been called."""
+"""Time between two listings of the called runs."""
 SOON_S: Final = 0.05
-"""After its stream a run has ended as well."""
+"""Pause before a stream is opened again that ended while its run goes on."""
 LIVE_MAX: Final = 32
-"""Streams that are followed at the same time."""
+"""Streams of called runs that are followed at the same time."""
 WAITING_MAX: Final = 100
 """Frames that are read ahead."""
 SEVERAL: Final = 16
-"""A cursor that says of more runs how far they have been read leaves out those that have ended."""
+"""A cursor with the positions of more runs leaves out the ended ones."""
 MANY: Final = 64
-"""Of so many it says so at most."""
+"""Positions in one cursor."""
 TURN_S: Final = 10.0
-"""So long a stream is followed while others wait for their turn."""
+"""Time in which all streams get a turn, unless that makes a turn shorter than `TURN_MIN_S`."""
+TURN_MIN_S: Final = 1.0
 _ALONE: Final = re.compile(r"\d{1,10}:\d{1,20}-\d{1,20}", re.ASCII)
 _ENTRY: Final = re.compile(rf"[0-9a-f]{{12}}={_ALONE.pattern}", re.ASCII)
 MAP: Final = "map:"
@@ -47,12 +48,13 @@ MAP: Final = "map:"
 
 
 class Relative(msgspec.Struct, frozen=True):
-    """A run, or something that it has called."""
+    """A run or one of its calls, as a listing found it. A rerun makes it unequal."""
 
     execution_id: ExecutionId
     name: str = ""
     """By which names it was called, as `order / pay`; empty for the run itself."""
     completed_at_ms: int | None = None
+    attempt_index: int | None = None
 
 
 class FrameOrder(Protocol):
@@ -77,7 +79,7 @@ ReadFrames = Callable[[Relative, str | None, bool], AsyncGenerator[FrameT]]
 class _Cursor:
     """How far all streams have been read: to their ends, if those came before an instant, and up to which frames.
 
-    Whoever goes on here gets every frame once. Of very many tasks that write at the same time, some come again.
+    A reader that goes on here gets every frame once. Of very many tasks that write at the same time, some come again.
     """
 
     def __init__(self, text: str | None, root: ExecutionId) -> None:
@@ -111,21 +113,17 @@ class _Cursor:
         self._latest[own] = cursor
         self._is_alone &= own == self._root
 
-    def shorten(self, relatives: Iterable[Relative], read: Container[ExecutionId]) -> None:
-        """Leave out runs that have ended, if it is long; `read` are those that have been read to their ends."""
+    def shorten(self, relatives: Iterable[Relative], read: Container[Relative]) -> None:
+        """Leave out runs that have ended, if it is long; `read` have been read to their ends."""
         if len(self._latest) <= SEVERAL:
             return
-        ended = [
-            (each.completed_at_ms, each.execution_id)
-            for each in relatives
-            if each.completed_at_ms is not None
-        ]
+        ended = [(each.completed_at_ms, each) for each in relatives if each.completed_at_ms is not None]
         left = (at_ms for at_ms, run in ended if run not in read)
         last_ms = max((at_ms for at_ms, _ in ended), default=0)
         self._ended_ms = max(self._ended_ms, min(left, default=last_ms))
         for at_ms, run in ended:
             if at_ms < self._ended_ms:
-                self._latest.pop(_short(run), None)
+                self._latest.pop(_short(run.execution_id), None)
         for run in list(self._latest)[:-MANY]:
             del self._latest[run]
 
@@ -160,11 +158,13 @@ class Family(Generic[FrameT]):
         self._places: dict[ExecutionId, str | None] = {}
         """Up to which frame they have been read."""
         self._relatives: Sequence[Relative] = ()
-        """As they were when it was looked for them last."""
-        self._read_whole: set[ExecutionId] = set()
-        """Runs whose streams have been read to the end."""
+        """The latest listing."""
+        self._finished: dict[Relative, list[Relative]] = {}
+        """Listings of calls that have ended with everything below them."""
+        self._read_whole: set[Relative] = set()
+        """Ended runs whose streams have been read to the end."""
         self._slots: asyncio.Semaphore = asyncio.Semaphore(LIVE_MAX)
-        self._passed_whole: set[ExecutionId] = set()
+        self._passed_whole: set[Relative] = set()
         """Runs whose last frame has been yielded to the caller."""
         self._found: asyncio.Queue[tuple[Relative, FrameT | None] | None] = asyncio.Queue(WAITING_MAX)
         """Frames, and none for the end of a stream."""
@@ -172,7 +172,7 @@ class Family(Generic[FrameT]):
     async def frames(
         self, start: str | None, *, follow: bool
     ) -> AsyncGenerator[tuple[Relative, FrameT, str]]:
-        """Yield who has written a frame, the frame, and the cursor after it.
+        """Yield the run that wrote a frame, the frame, and the cursor after it.
 
         Refuses: `invalid_offset`, `execution_not_found`.
         """
@@ -182,7 +182,7 @@ class Family(Generic[FrameT]):
             while (found := await self._found.get()) is not None:
                 relative, frame = found
                 if frame is None:
-                    self._passed_whole.add(relative.execution_id)
+                    self._passed_whole.add(relative)
                     continue
                 cursor.shorten(self._relatives, self._passed_whole)
                 cursor.pass_by(relative.execution_id, frame.cursor)
@@ -204,29 +204,25 @@ class Family(Generic[FrameT]):
         await self._found.put(None)
 
     async def _read_all(self, cursor: _Cursor, *, follow: bool) -> None:
-        """Read what there is in the order in which it was written; then follow each of them until the run has ended."""
-        self._relatives = [each async for each in self._look_for(self._root)]
-        self._read_whole.update(each.execution_id for each in self._relatives if cursor.was_read(each))
+        """Read the frames so far in the order of their writing; then follow each run until the first has ended."""
+        self._relatives = await self._list(self._root)
+        self._read_whole.update(filter(cursor.was_read, self._relatives))
         self._passed_whole |= self._read_whole
         await self._catch_up(cursor)
         if not follow:
             return
-        is_over = False
-        while not is_over:
-            for relative in self._relatives:
-                run = relative.execution_id
-                if run not in self._readers and run not in self._read_whole:
-                    self._places.setdefault(run, cursor.after(relative))
-                    self._readers[run] = asyncio.create_task(self._follow(relative))
-            await self._pause(LOOK_EVERY_S * (1 + len(self._relatives) / limits.FLOW_PAGE_MAX))
-            asked = ExecutionReadState(execution_id=self._root.execution_id)
-            is_over = (await self._stores.execution.read_state(asked)).public_state in TERMINAL_STATES
-            self._relatives = [each async for each in self._look_for(self._root)]
-        await self._read_rest(cursor)
+        while await self._follow_for_a_while(cursor):
+            self._relatives = await self._list(self._root)
+        for reader in self._readers.values():  # submitted tasks may go on by themselves
+            reader.cancel()
+        await asyncio.gather(*self._readers.values(), return_exceptions=True)
+        self._finished.clear()
+        self._relatives = await self._list(self._root)
+        await self._catch_up(cursor)
 
     async def _catch_up(self, cursor: _Cursor) -> None:
-        """Pass on what has been written so far, the earliest first."""
-        relatives = [each for each in self._relatives if each.execution_id not in self._read_whole]
+        """Pass on the frames written so far, the earliest first."""
+        relatives = [each for each in self._relatives if each not in self._read_whole]
         heads: list[tuple[int, int, FrameT]] = []
         streams: list[AsyncGenerator[FrameT]] = []
 
@@ -235,12 +231,11 @@ class Family(Generic[FrameT]):
                 async for frame in streams[number]:
                     heapq.heappush(heads, (frame.at_ms, number, frame))
                     return
-            if relatives[number].completed_at_ms is not None:
-                await self._end(relatives[number])
+            await self._end(relatives[number])
 
         async with AsyncExitStack() as stack:
             for relative in relatives:
-                self._places[relative.execution_id] = after = cursor.after(relative)
+                after = self._places.setdefault(relative.execution_id, cursor.after(relative))
                 streams.append(await stack.enter_async_context(aclosing(self._read(relative, after, False))))
             for start in range(0, len(streams), LIVE_MAX):
                 several = range(start, min(start + LIVE_MAX, len(streams)))
@@ -254,46 +249,47 @@ class Family(Generic[FrameT]):
                 self._places[relatives[number].execution_id] = frame.cursor
                 await advance(number)
 
-    async def _pause(self, longest_s: float) -> None:
-        """Wait until it is time to look again. A stream that cannot be read ends all."""
-        root = self._readers[self._root.execution_id]
-        await (asyncio.sleep(SOON_S) if root.done() else asyncio.wait({root}, timeout=longest_s))
-        for reader in self._readers.values():
-            if reader.done():
-                reader.result()
-
-    async def _read_rest(self, cursor: _Cursor) -> None:
-        """Read all to the end that has ended with the run; what it has submitted may go on by itself."""
-        await self._readers[self._root.execution_id]
-        for relative in self._relatives:
+    async def _follow_for_a_while(self, cursor: _Cursor) -> bool:
+        """Follow the listed runs until the next listing; False at the end. A stream that cannot be read ends all."""
+        unread = [each for each in self._relatives if each not in self._read_whole]
+        for relative in unread:
             run = relative.execution_id
-            reader = self._readers.get(run)
-            if reader is not None:
-                reader.cancel()
-                await asyncio.wait({reader})
-            if run not in self._read_whole:
+            may_write = relative is self._root or relative.attempt_index is not None
+            if run not in self._readers and (may_write or len(unread) <= LIVE_MAX):
                 self._places.setdefault(run, cursor.after(relative))
-                await self._read_on(relative)
+                self._readers[run] = asyncio.create_task(self._follow(relative))
+        root = self._readers[self._root.execution_id]
+        await asyncio.wait({root}, timeout=LOOK_EVERY_S * (1 + len(self._relatives) / limits.FLOW_PAGE_MAX))
+        for run in [run for run, reader in self._readers.items() if reader.done()]:
+            self._readers.pop(run).result()
+        command = ExecutionReadState(execution_id=self._root.execution_id)
+        if (await self._stores.execution.read_state(command)).public_state in TERMINAL_STATES:
+            return False
+        if root.done():
+            await asyncio.sleep(SOON_S)
+        return True
 
     async def _follow(self, relative: Relative) -> None:
-        """Follow a stream to its end, in turns if there are many."""
+        """Follow a stream to its end. Called runs take turns, and the wait for a turn is no part of it."""
         while True:
-            try:
-                async with within(TURN_S):
-                    await self._read_on(relative, follow=True)
-                await self._end(relative)
-                return
-            except TimeoutError:
-                await asyncio.sleep(0)
+            async with nullcontext() if relative is self._root else self._slots:
+                turn_s = max(TURN_MIN_S, TURN_S * min(1, LIVE_MAX / len(self._readers)))
+                with suppress(TimeoutError):
+                    async with within(None if relative is self._root else turn_s):
+                        await self._read_on(relative)
+                    break
+        await self._end(relative)
 
     async def _end(self, relative: Relative) -> None:
-        self._read_whole.add(relative.execution_id)
-        await self._found.put((relative, None))
+        """Note the end of a stream. A run that was listed as live is read once more: it may have been rerun."""
+        if relative.completed_at_ms is not None:
+            await self._found.put((relative, None))
+            self._read_whole.add(relative)
 
-    async def _read_on(self, relative: Relative, *, follow: bool = False) -> None:
-        """Pass on what a run writes from where it has been read to."""
+    async def _read_on(self, relative: Relative) -> None:
+        """Pass on a run's frames after the last one read, until its stream ends."""
         run = relative.execution_id
-        async with self._slots, aclosing(self._read(relative, self._places[run], follow)) as frames:
+        async with aclosing(self._read(relative, self._places[run], True)) as frames:
             with self._until_removed(relative):
                 async for frame in frames:
                     await self._found.put((relative, frame))
@@ -303,22 +299,26 @@ class Family(Generic[FrameT]):
         """End the stream of a called run quietly when retention removes that run."""
         return nullcontext() if relative is self._root else suppress(ExecutionNotFound)
 
-    async def _look_for(self, above: Relative) -> AsyncGenerator[Relative]:
-        """Yield a run and what it has called, at any depth, but for what undoes its deeds."""
-        yield above
-        if self._is_alone:
-            return
+    async def _list(self, above: Relative) -> list[Relative]:
+        """List a run and its calls at any depth, without undoings."""
+        found = [above]
+        if self._is_alone or above in self._finished:
+            return self._finished.get(above, found)
         command = FlowListMembers(flow_id=above.execution_id, limit=limits.FLOW_PAGE_MAX)
-        with suppress(Refused):  # it has called nothing
+        with suppress(FlowNotFound, RouteNotFound):  # it has called nothing, or the server has no calls
             async for page in pages(self._stores.flow.list_members, command):
                 for member in page.members:
-                    info = member.execution
-                    below = Relative(info.execution_id, _name(above.name, member), info.completed_at_ms)
+                    info, name = member.execution, _name(above.name, member)
+                    below = Relative(
+                        info.execution_id, name, info.completed_at_ms, info.current_attempt_index
+                    )
                     if member.name != UNDOER and member.child_count:
-                        async for each in self._look_for(below):
-                            yield each
+                        found += await self._list(below)
                     elif member.name != UNDOER and info.lane != FLOW_LANE:
-                        yield below
+                        found.append(below)
+        if all(each.completed_at_ms is not None for each in found):
+            self._finished[above] = found
+        return found
 
 
 def _name(above: str, member: MemberInfo) -> str:
