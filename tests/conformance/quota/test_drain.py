@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from flowfabric.backends.composed.limits import admission, book, implied
 from flowfabric.backends.deciding import DecisionRequest
@@ -84,3 +85,29 @@ async def test_a_repeated_claim_counts_once(world: World) -> None:
     assert again.lease_id == first.lease_id
     assert (await world.quota.describe(quota_id="kind:k")).running == 2
     assert (await world.budget.describe(budget_id="b")).reserved == {"tokens": 60}
+
+
+@pytest.mark.parametrize("quota_id", ["kind:k", "lane:default"])
+async def test_a_claim_at_a_full_limit_is_repeated_anywhere(local: World, quota_id: str) -> None:
+    """A claim that took a freed slot gets its lease again, also from another process that finds the limit full."""
+    await local.quota.create(quota_id="lane:default", max_running=1 if quota_id == "lane:default" else 9)
+    for _ in range(3):
+        await local.create(policy=policy(quota=KindQuota(max_running=1 if quota_id == "kind:k" else 9)))
+    one, other = Counting(local.backend), Counting(local.backend)
+    (first,) = (await one.lease.claim(claiming())).leases
+    assert not (await other.lease.claim(claiming())).leases
+    await one.execution.complete(command("execution.complete", first))
+    claim = replace(claiming(), claim_id=mint_uuid())
+    (lost,) = (await one.lease.claim(claim)).leases
+    for process in (one, other, one, other, Counting(local.backend)):
+        assert [each.lease_id for each in (await process.lease.claim(claim)).leases] == [lost.lease_id]
+    assert (await local.quota.describe(quota_id=quota_id)).running == 1
+
+
+async def test_a_repetition_gets_no_more_than_it_takes(world: World) -> None:
+    """A claim leases more than `max_tasks` to fill lines. If that answer is lost, the surplus still goes back."""
+    runs = {await world.create() for _ in range(3)}
+    claim_id = mint_uuid()
+    await world.claim(claim_id=claim_id, max_tasks=3)
+    (kept,) = await world.claim(claim_id=claim_id, max_tasks=1)
+    assert {each.execution_id for each in await world.claim(max_tasks=3)} == runs - {kept.execution_id}

@@ -70,6 +70,7 @@ class _Pending(NamedTuple):
     """The ones with limits."""
     request: Request | None
     """None: the book is not needed."""
+    most: int
 
 
 class Admission:
@@ -118,11 +119,9 @@ class Admission:
         if self._lines.joined:
             await self._lines.wait_settled()
         began = time.monotonic()
-        if self._gates or self._gates.granted:
+        if self._gates:
             command.check()
             await self.book.wait_settled()  # earlier releases make room for this claim
-            if command.claim_id in self._gates.granted and (leases := await self._repeat(command)):
-                return LeasesClaimed(leases=leases)
             return await self._claim_until_admitted(store_claim, command, asking, began, None)
         # Before the lease: nothing is awaited between a lease without limits and its answer. A claim that recovers
         # leases must not wait here, or they are handed back meanwhile.
@@ -135,7 +134,8 @@ class Admission:
                 if GATE in lease.route:
                     break
             else:  # no lease has limits
-                if len(asking.take(claimed.leases)) == len(claimed.leases):
+                # A repetition also finds the surplus that its first call leased to fill lines.
+                if len(asking.take(claimed.leases)) == len(claimed.leases) <= command.max_tasks:
                     return claimed
         return await self._claim_until_admitted(store_claim, command, asking, began, claimed.leases)
 
@@ -170,17 +170,6 @@ class Admission:
             if denied > DENIED_MAX:
                 await asyncio.sleep(POLL_S)  # other processes take the room each time
             leases = None
-
-    async def _repeat(self, command: LeaseClaim) -> tuple[Lease, ...]:
-        """Return the live leases that a repeated claim got behind a gate."""
-        granted = self._gates.granted[command.claim_id]
-        found = await asyncio.gather(*(self.book.lease_of(lease.execution_id) for lease in granted))
-        live = [
-            lease
-            for lease, now in zip(granted, found, strict=True)
-            if now is not None and now[0] == lease.lease_epoch
-        ]
-        return await self.admit(live, command.worker_instance)
 
     async def _admit_claimed(
         self, command: LeaseClaim, asking: Asking, leases: Sequence[Lease]
@@ -225,7 +214,7 @@ class Admission:
             request = Request(rule, wants_of_runs([*runs.values()]))
         else:
             request = AdmitRequest(rule, [*runs.values()]) if runs else None
-        return _Pending(leases, runs, request and self.book.submit(request))
+        return _Pending(leases, runs, request and self.book.submit(request), most)
 
     def _admit_each(
         self, leases: Sequence[Lease], runs: dict[ExecutionId, Admit], most: int, book: Book
@@ -243,7 +232,7 @@ class Admission:
 
     async def _finish(self, pending: _Pending) -> tuple[Lease, ...]:
         """Wait for the book's decision, put the denied runs back, and return the other leases."""
-        leases, runs, request = pending
+        leases, runs, request, _ = pending
         try:
             denials: Denials = (request and await request.outcome()) or {}
         except FlowFabricError:
@@ -280,14 +269,16 @@ class Admission:
         return tuple([lease for lease in pending.leases if lease.execution_id not in denials])
 
     async def _hold_back(self, pending: _Pending) -> tuple[Lease, ...]:
-        """Put runs with limits back while the book is away; return the other leases."""
+        """Put runs with limits back while the book is away; return other leases, as many as the claim takes."""
+        others = [lease for lease in pending.leases if lease.execution_id not in pending.runs]
         limited = [lease for lease in pending.leases if lease.execution_id in pending.runs]
         for lease in limited:
             self._gates.close_unread(lease, pending.runs[lease.execution_id])
         with suppress(FlowFabricError, TimeoutError):
             async with within(HANDED_BACK_WITHIN_S):
-                await asyncio.gather(*(deny(self._decided, lease, Denial()) for lease in limited))
-        return tuple(lease for lease in pending.leases if lease.execution_id not in pending.runs)
+                back = (*limited, *others[pending.most :])
+                await asyncio.gather(*(deny(self._decided, lease, Denial()) for lease in back))
+        return tuple(others[: pending.most])
 
     # Releasing ----------------------------------------------------------------------------------------------------
 

@@ -8,6 +8,7 @@ from collections import OrderedDict
 from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Final
+from weakref import WeakSet
 
 from flowfabric.backends.composed.limits.admission import Admission, RunLimits
 from flowfabric.backends.deciding import Decider
@@ -49,6 +50,8 @@ class Admissions:
     def __init__(self, decided: Decider) -> None:
         self._decided: Final = decided
         self._by_book: Final[OrderedDict[str, Admission]] = OrderedDict()
+        self._evicted: Final[WeakSet[Admission]] = WeakSet()
+        """Claims may still use these, and their lines may have calls to repeat."""
         self._admitted: Final[OrderedDict[ExecutionId, RunLimits]] = OrderedDict()
         self._with_implied: Final[set[str]] = set()
         self._background: Final[set[asyncio.Task[None]]] = set()
@@ -68,7 +71,7 @@ class Admissions:
             self._decided, book, self._admitted, self._with_implied, self._spawn
         )
         if len(self._by_book) > BOOKS_MAX:
-            self._by_book.popitem(last=False)[1].close()
+            self._evicted.add(self._by_book.popitem(last=False)[1])
         return found
 
     def needs_of(self, execution_id: ExecutionId) -> tuple[Need, ...]:
@@ -129,7 +132,7 @@ class Admissions:
         """Wait a while for all releases; shares that are left come back with the timers."""
         until = time.monotonic() + CLOSED_WITHIN_S
         for _ in range(2):  # a release may call runs from a line, and a call that fails is repeated once
-            for admission in self._by_book.values():
+            for admission in (*self._by_book.values(), *self._evicted):
                 admission.close()
             while self._background and (left_s := until - time.monotonic()) > 0:
                 await asyncio.wait(self._background, timeout=left_s)

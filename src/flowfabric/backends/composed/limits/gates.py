@@ -3,6 +3,9 @@
 A limit that denies a run closes its gate (`contract/gates.py`). Claims then skip the runs behind it, and enter it only
 for as many runs as the limit has room for. The gate opens when no run waits behind it. Gates only save leases that
 would be denied: the book still admits each run.
+
+Each look at the store carries the claim's id, so a repetition finds its leases in any process. One claim therefore
+has one look at a time.
 """
 
 from __future__ import annotations
@@ -10,8 +13,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -21,8 +23,8 @@ from flowfabric.backends.composed.limits.book import Rooms, SharedBook
 from flowfabric.backends.composed.limits.implied import EVERY_LANE, ImpliedLimits
 from flowfabric.contract import gates
 from flowfabric.contract.errors import FlowFabricError
-from flowfabric.contract.ids import ClaimId, Lane
-from flowfabric.contract.lease import Lease, LeaseClaim, LeasesClaimed
+from flowfabric.contract.ids import Lane
+from flowfabric.contract.lease import NO_KIND, Lease, LeaseClaim, LeasesClaimed
 from flowfabric.contract.limit import Amounts, Need
 from flowfabric.deadlines import drop_error
 from flowfabric.rules.admission import Admit, Denial
@@ -32,7 +34,6 @@ POLL_S: Final = 0.1
 """How often waiting claims read whether another process has made room."""
 PROBE_S: Final = 1.0
 """How often a claim looks behind a gate with room, if no denied run fits it. Others of its kind may wait there."""
-GRANTED_MAX: Final = 1_024
 
 StoreClaim = Callable[[LeaseClaim], Awaitable[LeasesClaimed]]
 """The store's own claim, which knows nothing of limits."""
@@ -84,8 +85,6 @@ class Gates:
         self._waiting: Final[dict[_WaitingClaim, None]] = {}
         self._polled_at = 0.0
         self._is_gates_turn = False
-        self.granted: Final[OrderedDict[ClaimId | None, tuple[Lease, ...]]] = OrderedDict()
-        """Leases from behind gates, by claim id. The store got no id for them: the claim's own may still wait there."""
 
     def __bool__(self) -> bool:
         return bool(self._closed)
@@ -191,7 +190,9 @@ class Gates:
         if self._is_gates_turn and (leases := await self._enter(store_claim, command)):
             return leases
         outside = self._outside(command, 0)
-        if outside.lanes and (leases := (await store_claim(outside)).leases):
+        if not outside.lanes:  # all its queues are full, but it may be a repetition
+            outside = replace(command, kinds=(NO_KIND,), wait_ms=0)
+        if leases := (await store_claim(outside)).leases:
             return leases
         while True:
             is_reopened = await self._poll()
@@ -205,14 +206,15 @@ class Gates:
             if leases or time.monotonic() < until:
                 return leases
 
+    def _entrances(self, command: LeaseClaim) -> Iterator[tuple[_Gate, LeaseClaim]]:
+        """Yield the gates that have room and work for a claim, each with the claim of the runs behind it."""
+        for gate in list(self._closed.values()):
+            if gate.room > 0 and gate.has_work_for(command) and (inside := self._inside(command, gate)).lanes:
+                yield gate, inside
+
     async def _enter(self, store_claim: StoreClaim, command: LeaseClaim) -> tuple[Lease, ...]:
         """Lease behind one gate, as many runs as it has room for."""
-        for gate in list(self._closed.values()):
-            if gate.room <= 0 or not gate.has_work_for(command):
-                continue
-            inside = self._inside(command, gate)
-            if not inside.lanes:
-                continue
+        for gate, inside in self._entrances(command):
             gate.room -= inside.max_tasks
             leases = (await store_claim(inside)).leases
             if len(leases) < inside.max_tasks and self._closed.get(gate.name) is gate:
@@ -223,50 +225,45 @@ class Gates:
                 if not gate.routes:
                     self.open(gate.name)
             if leases:
-                if command.claim_id is not None:
-                    self.granted[command.claim_id] = leases
-                    if len(self.granted) > GRANTED_MAX:
-                        self.granted.popitem(last=False)
                 return leases
         return ()
 
     async def _wait(self, store_claim: StoreClaim, command: LeaseClaim, until: float) -> tuple[Lease, ...]:
-        """Wait for runs outside the gates and for room behind one. Both may come: admission returns the surplus."""
-        outside = self._outside(command, max(0, int((until - time.monotonic()) * 1_000)) + 1)
-        claiming = asyncio.ensure_future(store_claim(outside)) if outside.lanes else None
-        if claiming is not None:
-            claiming.add_done_callback(drop_error)  # this claim may be cancelled, or fail first
+        """Wait for runs outside the gates and for room behind one; return nothing when a gate opens."""
         claim = _WaitingClaim(command, frozenset(self._closed), asyncio.Event())
         self._waiting[claim] = None
         try:
-            leases = await self._wait_for_room(store_claim, claim, claiming, until)
+            while claim.skips == self._closed.keys() and (left_s := until - time.monotonic()) > 0:
+                outside = self._outside(command, int(left_s * 1_000) + 1)
+                claiming: asyncio.Future[LeasesClaimed] = asyncio.ensure_future(
+                    store_claim(outside) if outside.lanes else asyncio.get_running_loop().create_future()
+                )
+                claiming.add_done_callback(drop_error)  # this claim may be cancelled, or fail first
+                try:
+                    await self._wait_for_room(claim, claiming, until)
+                finally:
+                    if claiming.cancel():
+                        await asyncio.wait({claiming})
+                if not claiming.cancelled():
+                    return claiming.result().leases
+                if leases := await self._enter(store_claim, command):
+                    return leases
+            return ()
         finally:
             del self._waiting[claim]
-            if claiming is not None and not claiming.done():
-                claiming.cancel()
-                await asyncio.wait({claiming})
-        return leases if claiming is None or claiming.cancelled() else (*leases, *claiming.result().leases)
 
-    async def _wait_for_room(
-        self,
-        store_claim: StoreClaim,
-        claim: _WaitingClaim,
-        claiming: asyncio.Future[LeasesClaimed] | None,
-        until: float,
-    ) -> tuple[Lease, ...]:
-        """Lease behind a gate once it has room; return nothing when `claiming` ends first or a gate opens."""
+    async def _wait_for_room(self, claim: _WaitingClaim, claiming: asyncio.Future[Any], until: float) -> None:
+        """Wait until the claim can enter a gate, a gate opens, or `claiming` ends."""
         waking = asyncio.create_task(claim.woken.wait())
-        others: set[asyncio.Future[Any]] = {claiming} if claiming is not None else set()
         try:
             while (pause_s := min(POLL_S, until - time.monotonic())) > 0:
-                await asyncio.wait({waking, *others}, timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
-                if claiming is not None and claiming.done():
-                    break
+                await asyncio.wait({waking, claiming}, timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
+                if claiming.done():
+                    return
                 if waking.done():
                     claim.woken.clear()
-                    leases = await self._enter(store_claim, claim.command)
-                    if leases or not claim.skips <= self._closed.keys():
-                        return leases
+                    if any(self._entrances(claim.command)) or not claim.skips <= self._closed.keys():
+                        return
                     waking = asyncio.create_task(claim.woken.wait())
                 elif time.monotonic() >= self._implied.fresh_until:
                     await self._refresh()
@@ -274,7 +271,6 @@ class Gates:
                     await self._poll()
         finally:
             waking.cancel()
-        return ()
 
     def _outside(self, command: LeaseClaim, wait_ms: int) -> LeaseClaim:
         """Return the claim of runs behind no closed gate."""
@@ -294,9 +290,7 @@ class Gates:
             capabilities = gates.shunning(command.capabilities, full)
             lanes = tuple(lane for lane in lanes if own in (EVERY_LANE, lane))
         most = min(command.max_tasks, gate.room)
-        return replace(
-            command, lanes=lanes, capabilities=capabilities, max_tasks=most, wait_ms=0, claim_id=None
-        )
+        return replace(command, lanes=lanes, capabilities=capabilities, max_tasks=most, wait_ms=0)
 
     def _open_lanes(self, command: LeaseClaim, closed: Iterable[str]) -> tuple[Lane, ...]:
         shut = self._implied.lanes_of(closed)
