@@ -108,3 +108,10 @@ def _sleeps(call: ast.Call, names: dict[str, str]) -> bool:
         and isinstance(seconds.value, int | float)
         and seconds.value > SLEEP_MAX_SECONDS
     )
+
+
+@for_each(PYTHON_SOURCES)
+def test_overload_is_not_suppressed_as_a_refusal(path: Path) -> None:
+    """`Refused` includes `resource_exhausted`, which is no answer."""
+    found = re.search(r"suppress\([^)]*\bRefused\b", path.read_text(encoding="utf-8"))
+    assert not found, f"{relative(path)}: use `suppress_refusal`, or name the refusals"

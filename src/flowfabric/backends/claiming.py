@@ -13,9 +13,10 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, Protocol, TypeVar
 
 from flowfabric.backends.wakeups import ClaimWaiter, Topic, Wakeups
-from flowfabric.contract.errors import FlowFabricError, OutcomeUnknown, Unavailable
+from flowfabric.contract.errors import FlowFabricError, OutcomeUnknown
 from flowfabric.contract.ids import ClaimId
 from flowfabric.contract.lease import Lease, LeaseClaim, LeaseRelease, LeasesClaimed
+from flowfabric.contract.transient import TRANSIENT
 from flowfabric.deadlines import is_cancelling
 
 HAND_BACK_WITHIN_S: Final = 1.0
@@ -253,7 +254,7 @@ async def _call_until_answered(call: Callable[[], Awaitable[T]]) -> T:
     while True:
         try:
             return await call()
-        except Unavailable:
+        except TRANSIENT:
             if time.monotonic() + pause_s >= until:
                 raise
         await asyncio.sleep(pause_s)

@@ -9,6 +9,7 @@ import msgspec
 
 from flowfabric.contract.errors import Refused
 from flowfabric.contract.lease import Lease, LeaseRenew, LeaseRenewed
+from flowfabric.contract.transient import TRANSIENT
 
 Renew = Callable[[LeaseRenew], Awaitable[LeaseRenewed]]
 
@@ -25,6 +26,8 @@ async def renew_all(leases: Iterable[Lease], renew: Renew) -> tuple[Lease, ...]:
 async def _renew(lease: Lease, renew: Renew) -> Lease | None:
     try:
         renewed = await renew(LeaseRenew(execution_id=lease.execution_id, fence=lease.fence))
+    except TRANSIENT:
+        raise
     except Refused:
         return None
     return msgspec.structs.replace(

@@ -20,7 +20,7 @@ from flowfabric.cli.options import Id, Timeout, milliseconds, option
 from flowfabric.cli.reading import JSON_TYPE
 from flowfabric.contract import limits
 from flowfabric.contract.attempt import AttemptReadLog
-from flowfabric.contract.errors import ExecutionNotTerminal, FlowFabricError, Misuse, Unavailable
+from flowfabric.contract.errors import ExecutionNotTerminal, FlowFabricError, Misuse
 from flowfabric.contract.execution import (
     ExecutionDescribe,
     ExecutionReadInfo,
@@ -38,6 +38,7 @@ from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.relations import FLOW_LANE
 from flowfabric.contract.states import BlockingReason, PublicState
 from flowfabric.contract.stream import ATTEMPT_STARTED
+from flowfabric.contract.transient import TRANSIENT
 from flowfabric.deadlines import within
 
 if TYPE_CHECKING:
@@ -164,7 +165,7 @@ async def follow(
                 last = frame.cursor
     except TimeoutError as error:
         raise ResultTimeout(f"it has not ended within {timeout}", execution_id=execution_id) from error
-    except Unavailable as error:
+    except TRANSIENT as error:
         if last is not None:
             error.details["next"] = (
                 f"`flowfabric tail {short(execution_id)} --from {last}` goes on from here when it is back"
@@ -252,7 +253,7 @@ async def _end(client: Client, execution_id: ExecutionId, timeout: str | None) -
             raise ResultTimeout(
                 f"nobody could say within {timeout} that it has ended", execution_id=execution_id
             ) from error
-        except Unavailable as error:
+        except TRANSIENT as error:
             if wait_ms == 0:
                 raise
             if until is None:

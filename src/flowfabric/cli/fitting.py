@@ -19,6 +19,7 @@ from flowfabric.contract import ids
 from flowfabric.contract.errors import Misuse, Refused
 from flowfabric.contract.ids import clip
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
+from flowfabric.contract.transient import TRANSIENT
 from flowfabric.contract.worker import TaskRead
 from flowfabric.telemetry.printable import printable
 
@@ -57,6 +58,8 @@ async def check_fits(
     command = TaskRead(namespace=ids.Namespace(namespace), kind=ids.Kind(kind))
     try:
         task = await client.stores.worker.read_task(command)
+    except TRANSIENT:
+        raise
     except Refused:  # the task is unpublished, or hidden from this token
         return {}
     if not task.input_schema:

@@ -19,6 +19,7 @@ from flowfabric.contract.flow_graph import FlowMember, in_turn
 from flowfabric.contract.ids import ExecutionId, Namespace
 from flowfabric.contract.policies import ExecutionPolicy
 from flowfabric.contract.states import TERMINAL_STATES
+from flowfabric.contract.transient import TRANSIENT
 
 if TYPE_CHECKING:
     from flowfabric.client.facade import Client
@@ -139,5 +140,7 @@ async def mint_flow_id(client: Client, namespace: str, idempotency_key: str | No
 async def _info(client: Client, flow_id: ExecutionId) -> ExecutionInfo | None:
     try:
         return await client.stores.execution.read_info(ExecutionReadInfo(execution_id=flow_id))
+    except TRANSIENT:
+        raise
     except Refused:  # there is none, or this client may only submit
         return None

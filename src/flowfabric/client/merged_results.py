@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
@@ -12,7 +11,6 @@ from msgspec.structs import replace
 
 from flowfabric.contract.backend import Stores
 from flowfabric.contract.edge import EdgeList
-from flowfabric.contract.errors import Refused
 from flowfabric.contract.execution import (
     ExecutionContext,
     ExecutionReadContext,
@@ -27,6 +25,7 @@ from flowfabric.contract.paging import pages
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.pointers import place_value
 from flowfabric.contract.relations import MERGED_TAG
+from flowfabric.contract.transient import suppress_refusal
 
 AT_ONCE: Final = 16
 """Results that are read at the same time: each may have a megabyte."""
@@ -48,7 +47,7 @@ async def with_winners(stores: Stores, flow_id: ExecutionId, task: object, resul
     winners: dict[str, list[int]] = {}
     for name in joins:
         command = EdgeList(flow_id=flow_id, member_id=member_id(flow_id, name))
-        with suppress(Refused):  # retention has removed the members
+        with suppress_refusal():  # retention has removed the members
             listed = [page async for page in pages(stores.edge.list, command)]
             members = [edge.upstream_execution_id for page in listed for edge in page.edges]
             winners[name] = [*map(members.index, listed[0].group.winners)]

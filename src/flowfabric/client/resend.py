@@ -19,9 +19,6 @@ from flowfabric.contract import ids
 from flowfabric.contract.errors import (
     FlowFabricError,
     OutcomeUnknown,
-    RequestTimeout,
-    ResourceExhausted,
-    Unavailable,
 )
 from flowfabric.contract.execution import (
     ExecutionCreate,
@@ -34,9 +31,7 @@ from flowfabric.contract.lease import LeaseClaim, LeaseClaimGranted
 from flowfabric.contract.operations import Operation, Repeatable
 from flowfabric.contract.schedule import ScheduleTrigger
 from flowfabric.contract.signal import SignalDecide, SignalDeliver, SignalSend
-
-TRANSIENT: Final = (Unavailable, ResourceExhausted, RequestTimeout)
-"""Errors of a server that could not get to the request, as opposed to refusals of the operation."""
+from flowfabric.contract.transient import TRANSIENT
 
 BACKOFF_FIRST_S: Final = 0.05
 BACKOFF_MAX_S: Final = 2.0

@@ -41,6 +41,7 @@ from flowfabric.client.run import Run
 from flowfabric.contract.errors import ExecutionNotActive, FlowFabricError, Forbidden, Refused
 from flowfabric.contract.execution import ExecutionSnapshot
 from flowfabric.contract.states import PublicState
+from flowfabric.contract.transient import TRANSIENT
 from flowfabric.mcp.questions import Questions
 from flowfabric.worker import App
 from flowfabric.worker.task import AnyTask
@@ -228,6 +229,8 @@ class Runs(Extension):
         """Read a run. Raises `MCPError` for one that is no task of this server, or was called by another client."""
         try:
             seen = await run.describe()
+        except TRANSIENT:
+            raise
         except Refused as error:
             raise _unknown_run() from error
         if seen.kind not in self._tasks or seen.tags.get(CLIENT, "") != _client():

@@ -6,23 +6,22 @@ This is the one place that knows which commands and replies carry whose payloads
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextlib import aclosing, nullcontext, suppress
+from contextlib import aclosing, nullcontext
 from typing import Any, Final, TypeVar, cast
 from uuid import UUID, uuid5
 
 import msgspec
 from msgspec.structs import replace
 
+from flowfabric.backends.creating import item_of
 from flowfabric.contract import limits
 from flowfabric.contract.attempt import AttemptWriteLog
 from flowfabric.contract.backend import Stores
 from flowfabric.contract.creating import says_the_same
 from flowfabric.contract.errors import (
     Corrupt,
-    Forbidden,
     IdempotencyConflict,
     Refused,
-    Unauthorized,
 )
 from flowfabric.contract.execution import (
     ExecutionComplete,
@@ -63,6 +62,7 @@ from flowfabric.contract.signal import (
 from flowfabric.contract.states import FrameMode
 from flowfabric.contract.step import BEGUN_ANEW, Journal, StepsRestart, StepsStore
 from flowfabric.contract.stream import Frame, FrameInput, FramePage, StreamAppend
+from flowfabric.contract.transient import TRANSIENT, suppress_refusal
 from flowfabric.payloads import sealing
 from flowfabric.payloads.codec import PayloadCodec, together
 from flowfabric.payloads.keys import Keys
@@ -276,10 +276,14 @@ class CodecStores:
         results = list(created.results)
         for at, result in enumerate(results):
             if isinstance(result, ItemRefused) and result.code == IdempotencyConflict.code:
-                first = await self._as_first_sent(encoded[at], result.details.get("execution_id"))
-                if first is not None:
-                    with suppress(Refused):
-                        results[at] = await self.inner.execution.create(first)
+                try:
+                    with suppress_refusal():
+                        if first := await self._as_first_sent(
+                            encoded[at], result.details.get("execution_id")
+                        ):
+                            results[at] = await self.inner.execution.create(first)
+                except TRANSIENT as error:  # the other items have their outcomes
+                    results[at] = item_of(error)
         return replace(created, results=tuple(results))
 
     async def _create_flow(self, carry: Carry, command: FlowCreate, flow_id: ExecutionId) -> Any:
@@ -290,7 +294,9 @@ class CodecStores:
             member = member_id(flow_id, command.members[0].name)
             try:
                 first = await self.inner.execution.read_context(ExecutionReadContext(execution_id=member))
-            except (Refused, Unauthorized, Forbidden):
+            except TRANSIENT:
+                raise
+            except Refused:
                 raise conflict from None
             self.codec.note_key(flow_id, first.input)
             return await carry(await self._encode(command))
@@ -304,7 +310,9 @@ class CodecStores:
             first: Payload = (await read(ExecutionReadContext(execution_id=execution_id))).input
             field = Field("input", encoded.kind)
             one, other = (self.codec.comparison_form(each, field) for each in (first, encoded.input))
-        except (Refused, Unauthorized, Forbidden, Corrupt):
+        except TRANSIENT:
+            raise
+        except (Refused, Corrupt):
             return None
         is_same = first != encoded.input and (one == other or says_the_same(one, other))
         return replace(encoded, input=first, execution_id=None) if is_same else None

@@ -110,8 +110,8 @@ def is_new(lease: Lease) -> bool:
 
 
 def undone_run(lease: Lease) -> ExecutionId | None:
-    """Return the run that a new run undoes. It replays that run's code, so it begins with that run's version."""
-    origin = lease.tags.get(UNDOES_TAG, "") if is_new(lease) else ""
+    """Return the run that a run undoes. It replays that run's code, so it begins with that run's version."""
+    origin = lease.tags.get(UNDOES_TAG, "")
     return ExecutionId(origin) if origin else None
 
 

@@ -11,7 +11,6 @@ import asyncio
 import http.client
 import secrets
 import ssl
-from contextlib import suppress
 from datetime import UTC, datetime
 from http import HTTPStatus
 from time import time
@@ -25,12 +24,12 @@ from flowfabric.client.resend import retry_after_s
 from flowfabric.client.webhooks import sign_webhook
 from flowfabric.contract import limits
 from flowfabric.contract.backend import Backend
-from flowfabric.contract.errors import Refused
 from flowfabric.contract.execution import ExecutionComplete, ExecutionDelay, ExecutionFail
 from flowfabric.contract.ids import WorkerId, WorkerInstance
 from flowfabric.contract.lease import Lease, LeaseClaim
 from flowfabric.contract.relations import NOTICE_LANE
 from flowfabric.contract.states import FailureClass
+from flowfabric.contract.transient import suppress_refusal
 from flowfabric.deadlines import within
 from flowfabric.server.settings import ServerSettings
 from flowfabric.telemetry import log
@@ -109,7 +108,7 @@ class Notices:
         answer: Answer | str = GONE
         if not self._is_gone or notice.type == "test":
             answer = await self._post(id_of(lease.execution_id), msgspec.json.encode(told))
-        with suppress(Refused):  # it took too long, and is sent once more under the same id
+        with suppress_refusal():  # it took too long, and is sent once more under the same id
             await self._conclude(lease, answer)
 
     async def _conclude(self, lease: Lease, answer: Answer | str) -> None:

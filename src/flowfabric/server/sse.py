@@ -15,8 +15,9 @@ import msgspec
 
 from flowfabric.contract.backend import Stores
 from flowfabric.contract.change import ChangePage, ChangeRead
-from flowfabric.contract.errors import FlowFabricError, Unavailable
+from flowfabric.contract.errors import FlowFabricError
 from flowfabric.contract.stream import Frame, FramePage, StreamTail
+from flowfabric.contract.transient import TRANSIENT
 from flowfabric.contract.wire_types import shape_of
 from flowfabric.server.requests import ClientGone, Headers, Receive, Send
 from flowfabric.server.waiting import Load
@@ -150,7 +151,7 @@ async def stream(
             page = await load.wait_for(read(following), receive)
         except ClientGone:
             return
-        except Unavailable:
+        except TRANSIENT:
             # The client comes back with its last event id.
             await send({"type": "http.response.body", "body": b""})
             return

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Any, Final, cast
 
 import msgspec
@@ -15,6 +14,7 @@ from flowfabric.contract.execution import ExecutionReadContext, ExecutionReadInf
 from flowfabric.contract.flow_graph import FlowMember, call_id, member_id, namings
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
+from flowfabric.contract.transient import suppress_refusal
 from flowfabric.payloads.files import described
 from flowfabric.worker.changed_steps import is_stored, known_name
 from flowfabric.worker.step_records import name_first_arguments
@@ -52,7 +52,7 @@ async def _find_called(steps: Steps, names: Sequence[str]) -> set[str]:
     since_ms = (await steps.journal.read()).calls_since_ms
     for name in dict.fromkeys(names) if not run.is_past else ():
         command = ExecutionReadInfo(execution_id=call_id(run.lease.execution_id, since_ms, name))
-        with suppress(Refused):
+        with suppress_refusal():
             await run.reads.execution.read_info(command)
             found.add(name)
     return found

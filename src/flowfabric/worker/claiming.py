@@ -17,9 +17,10 @@ from typing import Final
 import msgspec
 
 from flowfabric.contract.backend import Stores
-from flowfabric.contract.errors import FlowFabricError, Unavailable
+from flowfabric.contract.errors import FlowFabricError
 from flowfabric.contract.ids import ClaimId
 from flowfabric.contract.lease import NO_KIND, Lease, LeaseClaim
+from flowfabric.contract.transient import TRANSIENT
 from flowfabric.deadlines import take_cancellation, within
 from flowfabric.telemetry import log
 from flowfabric.virtual_time import loop_time
@@ -69,7 +70,7 @@ async def claim_until_answered(stores: Stores, command: LeaseClaim) -> ClaimResu
                 return ClaimResult(leases, asked_at if failures else loop_time())
             except FlowFabricError as error:
                 pause = pause_s(failures, PAUSE_MAX_S)
-                if not isinstance(error, Unavailable):
+                if not isinstance(error, TRANSIENT):
                     pause = max(pause, REFUSED_PAUSE_S)
                 if failures % FAILURES_PER_WARNING == 0:
                     _LOG.warning("claim_failed", error=str(error), again_in_s=round(pause, 2))

@@ -16,12 +16,12 @@ from flowfabric.contract.errors import (
     ExecutionNotActive,
     FlowFabricError,
     Refused,
-    ResourceExhausted,
     Unavailable,
 )
 from flowfabric.contract.lease import Lease, LeaseRelease
 from flowfabric.contract.operations import OPERATIONS
 from flowfabric.contract.states import TerminalOutcome
+from flowfabric.contract.transient import TRANSIENT
 from flowfabric.telemetry import log
 from flowfabric.virtual_time import clock_of
 
@@ -141,7 +141,7 @@ class HeldLease:
         for tries in range(TRIES_MAX):
             try:
                 return await call(command)
-            except (Unavailable, ResourceExhausted) as error:
+            except TRANSIENT as error:
                 if self.lost_reason is not None:
                     raise
                 if tries == 0:

@@ -14,7 +14,7 @@ from flowfabric.client.durations import Duration
 from flowfabric.client.words import either
 from flowfabric.contract import ids, limits
 from flowfabric.contract.backend import Stores
-from flowfabric.contract.errors import FlowFabricError, Misuse, Unavailable, WorkerAtCapacity
+from flowfabric.contract.errors import FlowFabricError, Misuse, WorkerAtCapacity
 from flowfabric.contract.ids import (
     AttemptId,
     ClaimId,
@@ -32,6 +32,7 @@ from flowfabric.contract.lease import (
     ReclaimCapExceeded,
 )
 from flowfabric.contract.states import GrantPurpose
+from flowfabric.contract.transient import TRANSIENT
 from flowfabric.contract.worker import WorkerRegister
 from flowfabric.payloads.settings import with_codec
 from flowfabric.telemetry import log, metrics
@@ -196,7 +197,7 @@ class WorkerClient:
                         attempt_id=attempt_id,
                     )
                 )
-            except Unavailable:
+            except TRANSIENT:
                 raise
             except FlowFabricError:
                 del self._grant_ids[key]

@@ -8,10 +8,11 @@ from typing import Any, Final
 
 from flowfabric.client.schedules import CatchUpOption, OverlapOption, expression_of, word_of
 from flowfabric.contract.backend import Stores
-from flowfabric.contract.errors import FlowFabricError, Misuse, Refused, ResourceExhausted
+from flowfabric.contract.errors import FlowFabricError, Misuse, Refused
 from flowfabric.contract.ids import Kind, Namespace
 from flowfabric.contract.schedule import CatchUp, Overlap, SchedulePublish, TaskSchedule
 from flowfabric.contract.timetable import named_zone
+from flowfabric.contract.transient import TRANSIENT
 from flowfabric.telemetry import log
 from flowfabric.worker.task import AnyTask
 
@@ -74,7 +75,7 @@ async def publish(stores: Stores, namespace: Namespace, publisher: str, tasks: I
     )
     try:
         published = await stores.schedule.publish(command)
-    except ResourceExhausted:
+    except TRANSIENT:
         raise
     except Refused as error:
         if command.schedules:

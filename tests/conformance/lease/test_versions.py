@@ -10,7 +10,7 @@ import pytest
 from flowfabric.backends import losses
 from flowfabric.backends.composed import versions
 from flowfabric.contract import limits
-from flowfabric.contract.errors import RouteLimitExceeded, Unavailable
+from flowfabric.contract.errors import ResourceExhausted, RouteLimitExceeded, Unavailable
 from flowfabric.contract.lease import CALLER_GONE
 from flowfabric.contract.limit import KindQuota
 from flowfabric.contract.versions import OTHER_CODE, OTHER_INPUT
@@ -225,6 +225,21 @@ async def test_a_run_that_cannot_be_moved(
         assert await claimed(local, "2") == []
         await local.advance(limits.VERSION_AGAIN_MS)
     assert await claimed(local, "1") == [run]
+
+
+@pytest.mark.parametrize("error", [ResourceExhausted, Unavailable])
+async def test_a_lease_that_cannot_be_turned_back(
+    local: World, error: type[Exception], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its worker gets it unchecked. If it ran out instead, the run would belong to that worker's version."""
+
+    def fail(*_: object, **__: object) -> None:
+        raise error
+
+    await start(local, "1", "2")
+    run = await begun(local, "1")
+    monkeypatch.setattr(versions.rules, "turn_back", fail)
+    assert [(lease.execution_id, lease.version) for lease in await claim(local, "2")] == [(run, None)]
 
 
 async def test_an_outage_of_the_store_ends_no_version(world: World) -> None:

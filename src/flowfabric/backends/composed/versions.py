@@ -19,15 +19,16 @@ from flowfabric.backends.claim_ids import Asking, ClaimIds
 from flowfabric.backends.claiming import HAND_BACK_WITHIN_S
 from flowfabric.backends.composed.hiding import create_hidden
 from flowfabric.backends.deciding import Decider
-from flowfabric.backends.losses import read_events
+from flowfabric.backends.origins import Origin, read_origin
 from flowfabric.backends.registered import all_workers
-from flowfabric.contract.errors import ExecutionNotFound, FlowFabricError, OutcomeUnknown, Refused
-from flowfabric.contract.execution import ExecutionDefinition, ExecutionList, ExecutionReadInfo
+from flowfabric.contract.errors import ExecutionNotFound, FlowFabricError, OutcomeUnknown
+from flowfabric.contract.execution import ExecutionDefinition, ExecutionList
 from flowfabric.contract.execution_lists import LIVE
 from flowfabric.contract.ids import ExecutionId, Kind, LeaseId, Namespace, WorkerInstance
 from flowfabric.contract.lease import Lease, LeaseClaim, LeaseRelease, LeasesClaimed
 from flowfabric.contract.limit import BOOK_LANE, book_id, book_of
 from flowfabric.contract.states import OwnershipState
+from flowfabric.contract.transient import suppress_refusal
 from flowfabric.contract.versions import (
     VersionInfo,
     VersionList,
@@ -51,11 +52,6 @@ REMEMBERED_MAX: Final = 4_096
 Look = Callable[[LeaseClaim], Awaitable[LeasesClaimed]]
 Reroute = Callable[[ExecutionDefinition, LeaseId], Awaitable[bool]]
 """Stores a definition with another route while a lease holds its run; returns whether it did."""
-
-
-class _Origin(NamedTuple):
-    owner: str | None = None
-    runner: WorkerInstance | None = None
 
 
 class _FleetState(NamedTuple):
@@ -129,7 +125,7 @@ class Versions:
         """
         namespace = leases[0].namespace
         try:
-            origins = await asyncio.gather(*map(self._origin, leases))
+            origins = await asyncio.gather(*(read_origin(self._ask, lease) for lease in leases))
             fleet = (await self._fleet(namespace, version)).fleet
             if any(
                 rules.needs_reading(fleet, lease, version, origin.owner)
@@ -139,7 +135,7 @@ class Versions:
         except FlowFabricError:
             return leases
 
-        async def settle(lease: Lease, origin: _Origin) -> Lease | None:
+        async def settle(lease: Lease, origin: Origin) -> Lease | None:
             place = rules.place(fleet, lease, version, origin.owner)
             return (
                 replace(lease, version=version)
@@ -149,23 +145,9 @@ class Versions:
 
         return [lease for lease in await asyncio.gather(*map(settle, leases, origins)) if lease is not None]
 
-    async def _origin(self, lease: Lease) -> _Origin:
-        stores = self._decided.stores
-        if (undone := rules.undone_run(lease)) is not None:
-            with suppress(Refused):  # it is gone, or the tag names no run
-                return _Origin(
-                    (await stores["execution"].read_info(ExecutionReadInfo(execution_id=undone))).version
-                )
-        if rules.is_new(lease):
-            return _Origin()
-
-        def ask(_: str, command: Any) -> Awaitable[Any]:
-            return stores["lease"].history(command)
-
-        runner = rules.last_runner(await read_events(ask, lease.execution_id, lease.lease_epoch), lease)
-        if runner is None:  # all of the latest leases may have been turned back
-            runner = rules.last_runner(await read_events(ask, lease.execution_id, 1), lease)
-        return _Origin(version_of(runner), runner)
+    def _ask(self, operation: str, command: Any) -> Awaitable[Any]:
+        concept, _, verb = operation.partition(".")
+        return getattr(self._decided.stores[concept], verb)(command)
 
     async def _move(
         self, lease: Lease, place: rules.Elsewhere, runner: WorkerInstance | None
@@ -179,15 +161,16 @@ class Versions:
             lease = replace(lease, route=moved.route) if is_moved else lease
         fence = lease.fence
         try:
-            await decide(
-                lease.execution_id,
-                lambda loaded, now_ms: rules.turn_back(
-                    loaded, fence, runner, now_ms, is_delayed=not is_moved
-                ),
-                fence=fence,
-            )
-        except FlowFabricError as error:
-            return None if isinstance(error, (Refused, OutcomeUnknown)) else lease
+            with suppress(OutcomeUnknown), suppress_refusal():
+                await decide(
+                    lease.execution_id,
+                    lambda loaded, now_ms: rules.turn_back(
+                        loaded, fence, runner, now_ms, is_delayed=not is_moved
+                    ),
+                    fence=fence,
+                )
+        except FlowFabricError:
+            return lease
         return None
 
     async def _fleet(self, namespace: Namespace, version: str) -> _FleetState:

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import suppress
 
 import msgspec
 
 from flowfabric.backends.deciding import Decider
 from flowfabric.contract.budget import HardBreach, UsageApplied
 from flowfabric.contract.conditions import Single
-from flowfabric.contract.errors import Refused
 from flowfabric.contract.execution import ExecutionDelay, ExecutionFail
 from flowfabric.contract.lease import BY_LIMIT, Lease
 from flowfabric.contract.limit import Held, HeldBy
@@ -19,19 +17,20 @@ from flowfabric.contract.payloads import Payload
 from flowfabric.contract.states import FailureClass
 from flowfabric.contract.step import StepList
 from flowfabric.contract.suspension import REJECTION_FAILS, Suspend, SuspensionReason, WaitpointCreate
+from flowfabric.contract.transient import suppress_refusal
 from flowfabric.rules.admission import Denial
 from flowfabric.rules.undo_claim import turn_back
 
 
 async def deny(decided: Decider, lease: Lease, denial: Denial) -> bool:
     """End the lease of a denied run; if that fails, it expires. Return whether the run went back to wait."""
-    with suppress(Refused):
+    with suppress_refusal():
         for each in denial.held:
             if each.on_hard_limit == "fail":
                 await _fail(decided, lease, each)
                 return False
             if each.on_hard_limit == "ask":
-                with suppress(Refused):  # approvals need a secret
+                with suppress_refusal():  # approvals need a secret
                     await _ask(decided, lease, each)
                     return False
         if denial.held and denial.again_at_ms is not None and not denial.line:

@@ -1,0 +1,26 @@
+"""Errors that are no answer: the store or server did not get to the call.
+
+Two of them are `Refused`, and any read or write may raise them. Code that takes a refusal for a fact, such as "the
+run is gone" or "the lease is over", has to let these pass.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import contextmanager
+from typing import Final
+
+from flowfabric.contract.errors import Refused, RequestTimeout, ResourceExhausted, Unavailable
+
+TRANSIENT: Final = (Unavailable, ResourceExhausted, RequestTimeout)
+
+
+@contextmanager
+def suppress_refusal() -> Generator[None]:
+    """Suppress a refusal of the operation itself."""
+    try:
+        yield
+    except TRANSIENT:
+        raise
+    except Refused:
+        return
