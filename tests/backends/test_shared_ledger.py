@@ -170,3 +170,40 @@ async def test_steps_one_after_the_other_are_written_without_reading(
         with pytest.raises(LeaseExpired):
             await keep("f", 5)
         assert not (await ours.maintenance.fsck()).findings
+
+
+@pytest.mark.parametrize("outcome", ["raises", "refuses", "writes"])
+@pytest.mark.parametrize("store", OTHER_STORES)
+async def test_no_rule_ends_on_a_state_that_never_existed(store: str, outcome: str, monkeypatch) -> None:
+    """Between two loads, one run is changed or created, and then a second one. No answer rests on the second alone."""
+    async with AsyncExitStack() as stack:
+        url = emptied(store)
+        ours, other = [await backends.connect(url, partitions=FEW) for _ in range(2)]
+        stack.push_async_callback(ours.close)
+        stack.push_async_callback(other.close)
+        own = await create(ours)
+        earlier, later = _beside(own), await create(ours, execution_id=_beside(own))
+        if outcome != "writes":
+            await create(ours, execution_id=earlier)
+        load = ours.ledger._records.load
+
+        async def overtaken(*wanted: object) -> object:
+            monkeypatch.setattr(ours.ledger._records, "load", load)
+            found = await load(*wanted)
+            await create(other, execution_id=earlier)
+            for each in (earlier, later):
+                await other.execution.set_tags(ExecutionSetTags(execution_id=each, tags={"test.t": "1"}))
+            return found
+
+        def rule(loaded: Loaded, _: int) -> Decision:
+            if later not in loaded.others:
+                return Decision(more=(later,))
+            if earlier in loaded.others and loaded.others[earlier].record.tags:
+                return Decision(reply="whole")
+            assert outcome != "raises"
+            return (
+                Decision(refusal=StepConflict()) if outcome == "refuses" else Decision(record=loaded.record)
+            )
+
+        monkeypatch.setattr(ours.ledger._records, "load", overtaken)
+        assert (await ours.ledger.settle(DecisionRequest(own, None, rule, (earlier,)))).reply == "whole"

@@ -196,7 +196,11 @@ class SharedLedger:
             outcomes = _decide(draft, callers)
             more = _ask_further(callers, outcomes)
             if not more:
+                if _is_unchecked_failure(draft, outcomes) and await _has_changed(records, found):
+                    return None
                 return outcomes if await self._write(records, callers, draft) else None
+            # No commit checks that a run is still absent, and the runs loaded now may name it.
+            more += sorted(set(_executions_of(callers)).difference(found.loaded, more))
             formers = attempt_ids if more[0] == callers[0].asked.execution_id else ()
             found = found.merge_load(more, await records.load(more, formers, _wants_of(callers)))
 
@@ -227,6 +231,23 @@ class SharedLedger:
 
     def _now_ms(self) -> int:
         return self._clock.now_ms() if self._clock is not None else time.monotonic_ns() // 1_000_000
+
+
+def _is_unchecked_failure(draft: Draft, outcomes: Sequence[Outcome]) -> bool:
+    """Whether a rule has refused or raised over several runs, which no commit compares with the store.
+
+    They were not read at one instant, so they may show a state that never existed.
+    """
+    return (
+        len(draft.changes) > 1
+        and any(isinstance(each, Exception) or each.refusal is not None for each in outcomes)
+        and all(change.after is None for change in draft.changes.values())
+    )
+
+
+async def _has_changed(records: Records, found: LoadedRuns) -> bool:
+    versions = (await records.load(tuple(found.loaded), (), ())).versions
+    return any(versions.get(each) != found.versions[each] for each in found.loaded)
 
 
 async def _take_places(records: Records, changes: Sequence[Change]) -> None:
