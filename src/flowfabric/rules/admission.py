@@ -27,6 +27,7 @@ from flowfabric.contract.limit import (
     Need,
     Share,
     Standing,
+    key_of,
     standing_of,
     value_of,
 )
@@ -235,7 +236,7 @@ def _test(
         standing = book.standing(need.standing)
         refused = rules.refusal(limit, standing, estimate, book.now_ms, is_new=run.is_new)
         if refused is not None:
-            refused = _ask_once(book, need.standing, limit, refused)
+            refused = _ask_once(book, need.standing, limit, refused, run)
         elif standing.lines and not was_called:
             is_behind = limit_lines.is_behind(book, need.standing, run.line, run.execution_id)
             refused = rules.behind(limit, standing) if is_behind else None
@@ -265,7 +266,7 @@ def _define_on_first_use(book: Book, need: Need, quota: KindQuota | None) -> Lim
     return limit
 
 
-def _ask_once(book: Book, key: str, limit: Limit, held: Held) -> Held:
+def _ask_once(book: Book, key: str, limit: Limit, held: Held, run: Admit) -> Held:
     """Let one run ask a person about a spent budget; the others wait."""
     if held.on_hard_limit != "ask":
         return held
@@ -273,8 +274,16 @@ def _ask_once(book: Book, key: str, limit: Limit, held: Held) -> Held:
     asked_for = rules.asks_for(limit, standing, held.dimension)
     if standing.asked_for == asked_for:
         return replace(held, on_hard_limit="wait")
-    book.stand(key, replace(standing, asked_for=asked_for))
+    book.stand(key, replace(standing, asked_for=asked_for, asking_until_ms=run.expires_at_ms))
     return held
+
+
+def confirm_question(book: Book, run: Admit, held: Held) -> None:
+    """Note that a run is suspended with its question about a budget."""
+    for need in run.needs:
+        if need.limit == key_of(held.concept, held.name) and (limit := book.limit(need.limit)) is not None:
+            key = for_value(need, limit, run.payload).standing
+            book.stand(key, replace(book.standing(key), asking_until_ms=0))
 
 
 def _needs_line(run: Admit, need: Need, limit: Limit, standing: Standing, held: Held) -> bool:

@@ -76,10 +76,20 @@ def _step_out(book: Book, key: str, name: str) -> None:
 
 
 def join(book: Book, key: str, name: str, waiter: Waiter) -> None:
-    """Put a run at the end of a line; the first one keeps its place."""
+    """Put a run at the end of a line; the first one keeps its place.
+
+    Joins may overtake each other, and a call wakes only the delay that it names. So an entry that is replaced moves
+    to the end, unless its delay is over.
+    """
     first = head(book, key, name)
-    line = book.standing(key).lines.get(name, Line())
     is_first = first is not None and first.execution_id == waiter.execution_id
+    _put(book, key, name, waiter, is_first=is_first)
+    if is_first and first is not None and book.now_ms < first.until_ms != waiter.until_ms:
+        _put(book, key, name, first, is_first=False)
+
+
+def _put(book: Book, key: str, name: str, waiter: Waiter, *, is_first: bool) -> None:
+    line = book.standing(key).lines.get(name, Line())
     at = line.first if is_first else line.end
     place = _piece(key, name, at)
     index = at % limits.LINE_PIECE
@@ -159,7 +169,7 @@ def call_up(book: Book) -> tuple[tuple[Call, ...], Sequence[str]]:
                 # Room comes by itself: the first run wakes then. If it has gone meanwhile, the timers call the next.
                 book.check_by(at_ms + CHECKED_AFTER_MS)
                 if at_ms != first.until_ms:
-                    join(book, key, name, replace(first, until_ms=at_ms))
+                    _put(book, key, name, replace(first, until_ms=at_ms), is_first=True)
                     calls.append(Call(first, at_ms))
                 break
     return tuple(calls), keys[-1:] if len(calls) >= limits.CALLED_AT_ONCE_MAX else ()

@@ -273,15 +273,15 @@ async def test_a_caller_that_goes_away_during_the_check(
     """Its own runs are released, the other version's are turned back, and both keep their versions."""
     await start(local, "1", "2")
     old, new = await begun(local, "1"), await begun(local, "2")
-    read = versions.read_events
+    read = versions.read_origin
 
     async def leaving(*arguments: Any) -> Any:
         claiming.cancel()
-        monkeypatch.setattr(versions, "read_events", read)
+        monkeypatch.setattr(versions, "read_origin", read)
         return await read(*arguments)
 
     monkeypatch.setattr(versions, "HAND_BACK_WITHIN_S", PATIENCE_S)
-    monkeypatch.setattr(versions, "read_events", leaving)
+    monkeypatch.setattr(versions, "read_origin", leaving)
     claiming = asyncio.create_task(claim(local, "2"))
     with pytest.raises(asyncio.CancelledError):
         await claiming

@@ -217,6 +217,53 @@ async def test_lines_outlast_a_lost_call(
     assert at > 5
 
 
+async def test_a_late_join_keeps_the_newer_delay(local: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A run is rerun and joins its line again, before the repetition of its first join comes."""
+    limited = {"policy": policy(quota=KindQuota(max_running=1, per="who")), "input": payload("{}")}
+    first, waits = await local.leased(**limited), await local.create(**limited)
+    join, late = lines.Lines.join, []
+
+    async def put_off(*arguments: Any) -> None:
+        late.append(arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(lines.Lines, "join", put_off)
+        assert await local.claim() == ()
+    await local.advance(1)
+    await local.execution.cancel(waits, source="operator_override")
+    await local.execution.replay(waits)
+    assert await local.claim() == ()
+    await join(*late[0])
+    await local.execution.complete(first)
+    assert (await local.claim_one()).execution_id == waits
+
+
+@pytest.mark.parametrize("per", [{}, {"per": "who"}], ids=["gate", "line"])
+@pytest.mark.parametrize("is_carried_out", [False, True])
+async def test_the_question_of_a_budget_outlasts_a_lost_call(
+    local: World, per: Any, is_carried_out: bool
+) -> None:
+    """Whichever call fails, a person is asked: a second time only if the first question was not confirmed."""
+    questions = []
+    for at in count():
+        await local.budget.create(budget_id=f"b{at}", hard={"tokens": 10}, on_hard_limit="ask", **per)
+        spending = policy(budget_ids=(f"b{at}",), estimate={"tokens": 20})
+        runs = [await local.create(policy=spending, input=payload("{}")) for _ in range(3)]
+        process = Lossy(local.backend, at, is_carried_out=is_carried_out)
+        with suppress(FlowFabricError):
+            await process.lease.claim(claiming())
+        await process.decided.admissions.close()
+        for _ in range(3):
+            assert await local.claim(max_tasks=9) == ()
+            await local.advance(TTL_MS)
+        questions.append([await local.state(each) for each in runs].count("suspended"))
+        for each in runs:
+            await local.execution.cancel(each, source="operator_override")
+        if process.left >= 0:
+            break
+    assert set(questions) <= {1, 2} and questions.count(2) <= 1 == questions[-1], questions
+
+
 async def test_the_book_is_away(world: World) -> None:
     """While the partition that has the limits is away, work without limits goes on, and no other starts."""
     await world.budget.create(budget_id="b", hard={"tokens": 60})

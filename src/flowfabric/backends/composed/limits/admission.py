@@ -36,7 +36,7 @@ from flowfabric.contract.errors import FlowFabricError
 from flowfabric.contract.gates import GATE
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.lease import NO_KIND, Lease, LeaseClaim, LeaseRelease, LeasesClaimed
-from flowfabric.contract.limit import Need
+from flowfabric.contract.limit import Held, Need
 from flowfabric.deadlines import within
 from flowfabric.rules import admission as rules, limit_lines
 from flowfabric.rules.admission import Admit, Denial, Release
@@ -245,7 +245,14 @@ class Admission:
             count_held(denial.held)
             if denial.held:
                 self._gates.close(lease, runs[lease.execution_id], denial)
-        denying = (deny(self._decided, lease, denial) for lease, denial in denied)
+
+        async def confirm(lease: Lease, held: Held) -> None:
+            with suppress(FlowFabricError):  # then a second run asks
+                await self.book.decide(
+                    lambda book: rules.confirm_question(book, runs[lease.execution_id], held)
+                )
+
+        denying = (deny(self._decided, lease, denial, partial(confirm, lease)) for lease, denial in denied)
         waits = await asyncio.gather(*denying, return_exceptions=True)
         # After an error a run may be delayed all the same, so it joins, too.
         delayed = compress(denied, waits)

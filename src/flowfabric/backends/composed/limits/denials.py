@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 
 import msgspec
 
@@ -22,8 +22,13 @@ from flowfabric.rules.admission import Denial
 from flowfabric.rules.undo_claim import turn_back
 
 
-async def deny(decided: Decider, lease: Lease, denial: Denial) -> bool:
-    """End the lease of a denied run; if that fails, it expires. Return whether the run went back to wait."""
+async def deny(
+    decided: Decider, lease: Lease, denial: Denial, confirm: Callable[[Held], Awaitable[None]] | None = None
+) -> bool:
+    """End the lease of a denied run; if that fails, it expires. Return whether the run went back to wait.
+
+    `confirm` is called when the run has asked a person about a limit.
+    """
     with suppress_refusal():
         for each in denial.held:
             if each.on_hard_limit == "fail":
@@ -32,6 +37,8 @@ async def deny(decided: Decider, lease: Lease, denial: Denial) -> bool:
             if each.on_hard_limit == "ask":
                 with suppress_refusal():  # approvals need a secret
                     await _ask(decided, lease, each)
+                    if confirm is not None:
+                        await confirm(each)
                     return False
         if denial.held and denial.again_at_ms is not None and not denial.line:
             await decided.stores["execution"].delay(
