@@ -13,7 +13,7 @@ from typing import Any
 from flowfabric import ResultTimeout, SubmitManyFailed, TaskCancelled, TaskExpired, TaskFailed
 from flowfabric.client.facade import Client
 from flowfabric.contract import budget, execution, quota, worker
-from flowfabric.contract.errors import ExecutionNotTerminal, FlowFabricError, OutcomeUnknown, Unavailable
+from flowfabric.contract.errors import ExecutionNotTerminal, FlowFabricError, ResourceExhausted, Unavailable
 from flowfabric.contract.execution_changes import (
     ExecutionBlock,
     ExecutionChangePriority,
@@ -59,7 +59,7 @@ async def persist(call: Callable[[], Awaitable[Any]]) -> Any:
 
     async def repeat() -> Any:
         while True:
-            with contextlib.suppress(Unavailable, OutcomeUnknown):
+            with contextlib.suppress(Unavailable, ResourceExhausted):
                 return await call()
             await pause(0.5)
 

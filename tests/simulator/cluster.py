@@ -35,7 +35,7 @@ class Cluster:
 
     def __init__(self, seed: str, url: str | None, namespaces: Sequence[str], setup: dict[str, Any]) -> None:
         self.url = url
-        self.store = Store(seed)
+        self.store = Store(seed, is_shared="shared" in setup)
         self.network = Network(seed)
         self.payloads = Payloads(setup)
         self.namespaces = namespaces

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import random
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
+from flowfabric.contract.errors import ResourceExhausted, Unavailable
 from tests.simulator.cluster import Cluster
 from tests.simulator.history import History
 from tests.simulator.loop import Loop, Process, pause
@@ -167,6 +169,21 @@ async def store_away(cluster: Cluster, chance: random.Random, seconds: float) ->
     await _set_for(min(seconds, OUTAGE_MAX_S), cluster.store, is_away=True)
 
 
+async def overloaded_store(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    """Refuse single statements, as a full pool of connections does. It counts as many short outages."""
+    share, refusal = chance.choice([0.03, 0.1, 0.3]), chance.choice([*[ResourceExhausted] * 3, Unavailable])
+    with History.current.during("store_away"):
+        await _set_for(seconds, cluster.store, refused=share, refusal=refusal)
+
+
+async def hiccups(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    """Refuse a statement or lose an answer now and then. That excuses nothing: it happens every day."""
+    rare = {"refused": 0.02, "refusal": chance.choice([ResourceExhausted, Unavailable]), "unknown": 0.02}
+    await asyncio.gather(
+        _set_for(seconds, cluster.store, **rare), _set_for(seconds, cluster.network, lost_answers=0.02)
+    )
+
+
 async def unknown_commits(cluster: Cluster, chance: random.Random, seconds: float) -> None:
     await _set_for(seconds, cluster.store, unknown=chance.choice([0.01, 0.1, 0.3]))
 
@@ -203,7 +220,7 @@ ON_ANY_STORE: tuple[Cause, ...] = (
     ),
 )
 ON_SIMULATED_STORE: tuple[Cause, ...] = (
-    *(wrong_server_clock, clock_jump, slow_store, store_away),
+    *(wrong_server_clock, clock_jump, slow_store, store_away, overloaded_store, hiccups),
     *(unknown_commits, lost_wakeups, full_disk, failover),
 )
 FAULTS = {each.__name__: each for each in (*ON_ANY_STORE, *ON_SIMULATED_STORE)}

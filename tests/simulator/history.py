@@ -43,7 +43,7 @@ class Call(NamedTuple):
     @property
     def may_have_worked(self) -> bool:
         """An operation of several transactions may have done a part before the store went away."""
-        return self.is_ok or self.reply.code in ("outcome_unknown", "unavailable")
+        return self.is_ok or self.reply.code in ("outcome_unknown", "unavailable", "resource_exhausted")
 
 
 class Fault(NamedTuple):

@@ -349,6 +349,7 @@ def take_over() -> None:
 
     os.urandom = random._urandom = urandom
     time.monotonic = lambda: _monotonic() if Loop.current is None else Loop.current.monotonic()
+    time.monotonic_ns = lambda: int(time.monotonic() * 1e9)
     time.perf_counter = lambda: _monotonic() if Loop.current is None else Loop.current.time()
     time.time, time.time_ns, time.sleep = lambda: time_ns() / 1e9, time_ns, sleep
     concurrent.futures.Future.result = wait_for_result

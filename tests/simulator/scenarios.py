@@ -12,6 +12,7 @@ import random
 from collections.abc import Iterable
 from typing import Any
 
+from tests.simulator.bounds import SMALL
 from tests.simulator.clients import ON_NAMESPACES, ON_RUNS
 from tests.simulator.cooperating import COOPERATING
 from tests.simulator.faults import FAULTS
@@ -19,7 +20,8 @@ from tests.simulator.tasks import BUDGET, OPTIONS, PAID, RENAMED, Item
 
 Event = dict[str, Any]
 
-SECONDS, SUBMISSIONS = 40, 16
+SECONDS, SUBMISSIONS, WIDE = 40, 16, 9
+JOINS = ("all", "first", "quorum", "outcomes", "chain", "let_run")
 ITEMS = {
     **{"step": 6, "gather": 1, "race": 2, "first": 1, "sleep": 2, "wait": 2, "inbox": 1},
     **{"stream": 1, "spend": 1, "fail": 2, "anew": 1, "call": 5},
@@ -64,7 +66,7 @@ MOMENTS = ("start", "start", "end", "end", "end", "did", "begin", "returns", "go
 def draw(seed: str) -> list[Event]:
     chance = random.Random(f"{seed}/scenario")
     kinds = _some(chance, OPTIONS, chance.choice([0.05, 0.2, 0.5]))
-    items, operations = _some(chance, ITEMS, 0.7), _some(chance, ON_RUNS, 0.6)
+    items, operations_on_runs = _some(chance, ITEMS, 0.7), _some(chance, ON_RUNS, 0.6)
     namespaces = ["default"] * 2 + ["other"] * (chance.random() < 0.3)
     faults = _faults(random.Random(f"{seed}/faults"))
     if not any(each["fault"] in ("deploy", "canary") for each in faults):
@@ -79,7 +81,7 @@ def draw(seed: str) -> list[Event]:
         drawer = _Drawer(random.Random(f"{seed}/run/{number}"), kinds, items)
         drawer.is_deep = number % 4 == 3
         submission = drawer.submission(number, namespaces)
-        events += [submission, *drawer.actions(submission, operations)]
+        events += [submission, *drawer.actions(submission, operations_on_runs)]
     if chance.random() < 0.4:
         events.append(_on_namespace(chance, ["set_schedule"], "default") | {"t": 0})
     if chance.random() < 0.6:
@@ -87,8 +89,10 @@ def draw(seed: str) -> list[Event]:
         events += [
             _on_namespace(chance, operations, chance.choice(namespaces)) for _ in range(chance.randint(1, 7))
         ]
-    if chance.random() < 0.85:
+    if (weather := chance.random()) < 0.75:
         events += [*faults, *_into_faults(seed, faults, items)]
+    elif weather < 0.88:
+        events.append({"act": "fault", "fault": "hiccups", "t": 0, "seconds": SECONDS, "x": weather})
     if any(each.get("fault") == "deploy" for each in events):  # old workers hand back an argument that is new
         for each in events:
             if each["act"] == "submit" and not each["kind"].endswith("threaded") and chance.random() < 0.3:
@@ -113,14 +117,39 @@ def draw(seed: str) -> list[Event]:
         if any(setup in each for each in events):
             event = {"act": "fault", "fault": fault, "t": chance.randrange(within_s), "x": 0}
             events.append(event | {"seconds": chance.choice([0.2, 3, 8])})
-    return [*events, *_replays(events)]
+    return [*events, *_meetings(events), *_at_scale(seed, kinds, items, operations_on_runs)]
 
 
-def _replays(events: list[Event]) -> list[Event]:
-    """Return runs that start again when their results are missing, or when a budget has room that had none."""
+def _at_scale(seed: str, kinds: list[str], items: list[str], operations: list[str]) -> list[Event]:
+    """Return the setup of a large installation, and a run with more parts than its small bounds take at once."""
+    chance = random.Random(f"{seed}/scale")
+    events: list[Event] = [{"act": "set_up", "shared": True}] * (chance.random() < 0.5)
+    if chance.random() < 0.12:
+        events.append(_on_namespace(chance, ["limit_queue"], "default") | {"t": 0})
+    if chance.random() < 0.1:
+        overload = {"act": "fault", "fault": "overloaded_store", "seconds": 25}
+        events.append(overload | {"t": chance.randrange(20), "x": chance.randrange(10**6)})
+    if chance.random() < 0.5:
+        return events
+    events += [{"act": "set_up", "small": group} for group in _some(chance, SMALL, 0.5)]
+    drawer = _Drawer(chance, kinds, items)
+    plans = [drawer.plan(2, f"m{member}.")[:1] for member in range(WIDE)]
+    wide = {"act": "submit", "id": "w", "namespace": "default", "plan": drawer.plan(2, "")}
+    wide |= drawer.maybe(1, t=range(SECONDS), kind=kinds)
+    if chance.random() < 0.5:
+        wide |= {"act": "submit_workflow", "plans": plans, "join": chance.choice(JOINS)}
+    else:
+        call = {"do": "call", "name": "callw", "kinds": [chance.choice(kinds)], "plans": plans}
+        wide["plan"].insert(0, call | drawer.maybe(1, how=["map", "map", "workflow"], catch=[0, 1]))
+    return [*events, wide, *drawer.actions(wide, operations)]
+
+
+def _meetings(events: list[Event]) -> list[Event]:
+    """Return runs for rare meetings: with missing results, a budget that changes, a deploy, a retry."""
     run = {"act": "submit", "namespace": "default", "kind": "paid", "t": 0}
     refused = {"do": "spend", "name": "spend", "tokens": 1, "seconds": 0, "reserve": BUDGET + 1, "catch": 1}
     stored = {"do": "step", "name": "step" * 30, "seconds": 0}  # its result is large
+    failing = {"do": "step", "name": "step", "seconds": 1, "failures": 2}
     found = []
     for each in events:
         if each.get("on_hard_limit") == "fail":
@@ -128,6 +157,14 @@ def _replays(events: list[Event]) -> list[Event]:
         elif each.get("fault") == "payloads_missing":
             plan = [stored, {"do": "sleep", "name": "sleep", "seconds": 1}]
             found.append(run | {"kind": "simple", "plan": plan, "t": max(0, each["t"] - 1)})
+        elif each.get("id") == "r3" and '"finally"' in json.dumps(each):
+            plan = [{"do": "except", "name": "except", "items": [failing]}]
+            found.append(run | {"kind": "retried", "plan": plan})
+    for deploy in [each for each in events if each.get("fault") == "deploy"][:1]:
+        call = {"do": "call", "name": "call", "how": "call", "catch": 0, "unnamed": 1, "kinds": [*RENAMED]}
+        call["plans"] = [[{"do": "sleep", "name": "sleep", "seconds": 8}]]
+        plan = [{"do": "gather", "name": "gather", "items": [call, failing]}]
+        found.append(run | {"kind": "retried", "plan": plan, "t": max(0, deploy["t"] - 1)})
     return [each | {"id": f"a{number}"} for number, each in enumerate(found)]
 
 
@@ -227,7 +264,7 @@ class _Drawer:
             event["plan"].insert(0, self.item("stream", "", 0))
         if chance.random() < 0.15:
             plans = [self.plan(1, f"m{member}.") for member in range(3)]
-            join = chance.choice(["all", "first", "quorum", "outcomes", "chain", "let_run"])
+            join = chance.choice(JOINS)
             event |= self.maybe(0.3, is_joined=[1])
             event |= self.maybe(0.15 * ("quota" not in OPTIONS[event["kind"]]), quota=["gate"])
             return event | {"act": "submit_workflow", "plans": plans, "join": join}

@@ -30,6 +30,7 @@ from flowfabric.contract.suspension import SuspensionList
 from flowfabric.worker import calls
 from tests.simulator import (
     attempt_checks,
+    bounds,
     faults,
     lateness,
     limit_checks,
@@ -124,6 +125,8 @@ class Simulation:
         self.events = [event for event in case.events if event["act"] != "set_up"]
         setup = {name: event[name] for event in case.events if event["act"] == "set_up" for name in event}
         calls.KEPT_BYTES_MAX = setup.get("result_bytes", calls.KEPT_BYTES_MAX)
+        small = [event["small"] for event in case.events if "small" in event]
+        bounds.lower([*small, *bounds.OF_STORES] if small and case.url else small)
         namespaces = sorted({"default", *(event.get("namespace", "default") for event in case.events)})
         self.cluster = Cluster(case.seed, case.url, namespaces, setup)
         self.clients = Clients(self.cluster)

@@ -8,16 +8,20 @@ from __future__ import annotations
 
 import random
 import sqlite3
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from flowfabric.backends.clock import SystemClock
+from flowfabric.backends.shared_ledger import SharedLedger
 from flowfabric.backends.sqlite import backend as sqlite_backend, opening
+from flowfabric.backends.sqlite.ledger import SqliteLedger
 from flowfabric.backends.sqlite.wal import REFUSE_BYTES
 from flowfabric.backends.sqlite.writer import Writer
 from flowfabric.contract.errors import OutcomeUnknown, Unavailable
 from tests.simulator.loop import EPOCH_S, PROCESS, Loop, Process, now
+from tests.simulator.records import Records
 
 RETENTION_MS = 600_000
 LATENCY_S = 0.000_5
@@ -27,7 +31,7 @@ TARGET = opening.parse_url("sqlite:///:memory:")
 class Store:
     """The database, and the faults that are in effect."""
 
-    def __init__(self, seed: str) -> None:
+    def __init__(self, seed: str, *, is_shared: bool) -> None:
         self.connection, self._header = opening.open_writer(TARGET, None, int(EPOCH_S * 1_000))
         self.random = random.Random(f"{seed}/store")
         self.version = 0
@@ -37,15 +41,24 @@ class Store:
         self.latency_s = LATENCY_S
         self.full = 0.0
         """The share of writes that the disk has no room for."""
+        self.refused = 0.0
+        """The share of reads and writes that get no connection."""
+        self.refusal: type[Exception] = Unavailable
         self.unknown = 0.0
         """The share of commits whose answer is lost."""
         self.lost_wakeups = 0.0
         self.backdated_at = float("-inf")
         """When a timer was last set to an instant that had passed."""
+        self._is_shared = is_shared
+        """Servers decide by `Records`, which need the following."""
+        self.commits: Counter[int] = Counter()
+        self.locks: dict[str, tuple[Records, float]] = {}
+        self.failovers = 0
 
     def open(self, *, has_faults: bool = True) -> Any:
         """Return a backend for the current process."""
         sqlite_backend.Writer = partial(_Writer, self, has_faults)
+        sqlite_backend.SqliteLedger = self._share if self._is_shared and has_faults else SqliteLedger
         backend = sqlite_backend.SqliteBackend(
             TARGET, None, self.connection, SystemClock(), self._header.partitions, RETENTION_MS, REFUSE_BYTES
         )
@@ -56,6 +69,9 @@ class Store:
             backend._poll = process.start(backend._poll_forever())
         return backend
 
+    def _share(self, writer: Writer) -> SharedLedger:
+        return SharedLedger(Records(self, writer), PROCESS.get().start)
+
     def snapshot(self) -> sqlite3.Connection:
         copy = sqlite3.connect(":memory:")
         self.connection.backup(copy)
@@ -65,6 +81,7 @@ class Store:
         """Forget all writes since a snapshot."""
         snapshot.backup(self.connection)
         self.version += 1
+        self.failovers += 1
 
 
 class _Post:
@@ -98,6 +115,8 @@ class _Writer(Writer):
         store = self._store
         if self._has_faults and store.is_away:
             raise Unavailable("the store is away")
+        if self._has_faults and store.refused and store.random.random() < store.refused:
+            raise store.refusal("all connections to the store are in use")
         if self._has_faults and store.full and store.random.random() < store.full:
             job.run = partial(_without_room, job.run)
         self._jobs.append(job)

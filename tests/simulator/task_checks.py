@@ -10,8 +10,9 @@ from typing import Any
 
 from flowfabric import PermanentError, StepFailed
 from flowfabric.contract.conditions import keys_of
-from flowfabric.contract.errors import Refused, Unavailable
+from flowfabric.contract.errors import Refused
 from flowfabric.contract.relations import UNDOES_TAG
+from flowfabric.contract.transient import TRANSIENT
 from flowfabric.payloads.settings import KEYS
 from flowfabric.worker.step_records import name_inside
 from tests.simulator.clients import BY_OPERATOR
@@ -23,12 +24,17 @@ from tests.simulator.reviewing import QUESTION
 from tests.simulator.tasks import RENAMED
 
 STEP_MAX_S = 10
-HARMLESS_FAULTS = ("lost_wakeups", "wrong_worker_clock", "new_key")
+TRANSIENT_NAMES = [each.__name__ for each in TRANSIENT]
+HARMLESS_FAULTS = ("lost_wakeups", "wrong_worker_clock", "new_key", "hiccups")
 UNPINNING_FAULTS = (
     *("freeze_worker", "cut_worker", "kill_server", "freeze_server", "failover", "unknown_commits"),
     *CLOCK_FAULTS,
 )
 """A live worker may seem dead, or a server may stop or fail between a lease and taking it back."""
+SILENCING_FAULTS = (
+    *("kill_worker", "freeze_worker", "cut_worker", "freeze_server", "lossy_network", "slow_network"),
+    *("failover", "full_disk", "store_away", *CLOCK_FAULTS),
+)
 STEP_ERRORS = {
     "PermanentError",
     "ConnectionError",
@@ -58,6 +64,13 @@ def is_calm(history: History) -> bool:
     """Whether no fault and no operator has taken a lease away."""
     has_faults = any(fault.name not in HARMLESS_FAULTS for fault in history.faults)
     return not (has_faults or history.notes["marks_dead"] or history.requested("execution.change_many"))
+
+
+def check_leases_last(outcome: Outcome, history: History) -> None:
+    """No lease runs out while its worker lives and is heard: none is granted and then forgotten."""
+    for run_id, run in outcome.runs.items() if not history.had(*SILENCING_FAULTS) else ():
+        for event in (each for each in run.lease_events if each.reason == "lease_expired"):
+            history.violate("a lease runs out without a cause", event, run_id)
 
 
 def check_paid_work(outcome: Outcome, history: History) -> None:
@@ -144,7 +157,9 @@ def check_once(outcome: Outcome, history: History) -> None:
             name = inputs if b'"plan"' in inputs else call.command.name
             # A call that has failed is made anew if its task has a new name by the next attempt.
             is_renamed = any(member.kind in RENAMED.values() for member in call.command.members)
-            name = (name, is_renamed and not call.reply.waitpoint.endswith("~0"))
+            former = children[call.command.execution_id, (name, False)]
+            has_failed = not all(_has_succeeded_at_once(outcome, each) for each in former)
+            name = (name, is_renamed and has_failed and not call.reply.waitpoint.endswith("~0"))
             children[call.command.execution_id, name].add(call.reply.child_id)
     began_anew = {note.run for note in history.notes["start"] if note.life}
     for (run, name), ids in children.items():
@@ -155,6 +170,10 @@ def check_once(outcome: Outcome, history: History) -> None:
         above = (each.info.execution_id for each in outcome.lineage(run))
         if count > 1 and all(map(outcome.is_one_story, (run, *above))):
             history.violate("a step is undone twice", name, run)
+
+
+def _has_succeeded_at_once(outcome: Outcome, run: str) -> bool:
+    return run in outcome.runs and outcome.runs[run].state == "completed" and not outcome.was_rerun(run)
 
 
 def check_answers(outcome: Outcome, history: History) -> None:
@@ -289,8 +308,8 @@ def check_errors(outcome: Outcome, history: History) -> None:
         for error in _leaves(note.error):
             is_own = isinstance(error, ConnectionError | PermanentError)
             is_of_step = isinstance(error, StepFailed) and error.kind in STEP_ERRORS
-            is_over = isinstance(error, Refused) or "this attempt has ended" in str(error)
-            is_away = isinstance(error, Unavailable) or getattr(error, "kind", "") == "Unavailable"
+            is_over = _is_answer(error) or "this attempt has ended" in str(error)
+            is_away = isinstance(error, TRANSIENT) or getattr(error, "kind", "") in TRANSIENT_NAMES
             is_over = is_over or (is_away and _is_dropped(history, note))
             # A failover may leave a journal with a cancel, but without its timer.
             # It may also lose frames, and the stream then refuses later ones.
@@ -305,10 +324,14 @@ def check_errors(outcome: Outcome, history: History) -> None:
                 history.violate(f"a run fails as {run.result.category}", run.result, run_id)
 
 
+def _is_answer(error: object) -> bool:
+    return isinstance(error, Refused) and not isinstance(error, TRANSIENT)
+
+
 def _is_dropped(history: History, note: Any) -> bool:
     """Whether a worker knew by then that the lease was lost. It gives up repeating a call at that point."""
     is_refused = any(
-        isinstance(call.reply, Refused) and call.ended <= note.t
+        _is_answer(call.reply) and call.ended <= note.t
         for call in history.called("lease.renew")
         if (call.command.execution_id, call.command.fence.lease_epoch) == (note.run, note.epoch)
     )

@@ -273,6 +273,14 @@ class Interpreter(Cooperating):
         finally:
             await self.do(cleanup)
 
+    async def do_except(self, item: Item) -> Any:
+        """Clean up after a failure only: an attempt that succeeds never comes to that step."""
+        try:
+            return await self.do(item["items"][0])
+        except StepFailed:
+            await self.do({"do": "step", "name": f"{item['name']}.tidying", "seconds": 0})
+            raise
+
     async def do_nested(self, item: Item) -> Any:
         """Do steps inside of a step."""
 
