@@ -6,7 +6,7 @@ None of these bounds may change an outcome. Each group holds values that depend 
 from __future__ import annotations
 
 import importlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from flowfabric.backends.deciding import Decider
 from flowfabric.rules import view
@@ -84,12 +84,11 @@ OF_STORES = {
 }
 
 
-def lower(groups: Iterable[str]) -> None:
-    """Set the bounds of these groups, for the rest of this process."""
+def lower(groups: Iterable[str], assign: Callable[..., None] = setattr) -> None:
+    """Set the bounds of these groups: for the rest of this process, or by `monkeypatch.setattr` for one test."""
     for group in groups:
         for path, value in (SMALL | OF_STORES)[group].items():
             module, name = f"flowfabric.{path}".rsplit(".", 1)
-            constants = vars(importlib.import_module(module))
-            assert constants[name] > value, path
-            constants[name] = value
-    Decider.together.__defaults__ = (), view.AT_ONCE_MAX
+            assert getattr(importlib.import_module(module), name) > value, path
+            assign(importlib.import_module(module), name, value)
+    assign(Decider.together, "__defaults__", ((), view.AT_ONCE_MAX))

@@ -19,6 +19,7 @@ from flowfabric.contract.relations import CancellationPolicy, OnSatisfied
 from flowfabric.contract.states import TERMINAL_STATES, FailureClass
 from tests.conformance.flow.building import flow_id, member
 from tests.conformance.world import World, payload
+from tests.simulator import bounds
 
 SEEDS = int(os.environ.get("FLOWFABRIC_WORKFLOW_SEEDS", "40"))
 ROOT = ""
@@ -171,7 +172,9 @@ class Play:
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-async def test_a_rerun_finishes_it_and_repeats_no_success(world: World, seed: int) -> None:
+async def test_a_rerun_finishes_it_and_repeats_no_success(world: World, seed: int, monkeypatch) -> None:
+    if seed % 3:
+        bounds.lower(["decisions", "parts"], monkeypatch.setattr)
     play = Play(world, seed)
     await (play.create() if seed % 4 else play.create_step_by_step())
     disturbances = play.chance.choice([0, 1, 2, 4, 8])
