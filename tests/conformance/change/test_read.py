@@ -189,3 +189,16 @@ async def test_it_ends_when_nobody_reads(world: World) -> None:
 async def test_malformed(world: World, fields: dict[str, Any]) -> None:
     """A foreign cursor and values out of range are refused."""
     await world.refused(InvalidInput, world.change.read(**fields))
+
+
+@pytest.mark.every_store
+async def test_a_wait_passes_over_unwanted_changes(local: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The wanted change is many pages behind the cursor, and nothing happens any more that would wake the reader."""
+    for store in ("sqlite", "valkey", "postgres"):
+        monkeypatch.setattr(f"flowfabric.backends.{store}.change.LOOKED_AT_MAX", 2)
+    after = await begin(local)
+    for _ in range(30):
+        await local.create(namespace="other")
+    wanted = await local.create()
+    page = await local.change.read(after=after, namespace="default", wait_ms=5_000)
+    assert [each.execution_id for each in page.changes] == [wanted]

@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import time
+from functools import partial
 from typing import Any, Final
 
 from flowfabric.backends.postgres.record import build_records, execution_id_of
 from flowfabric.backends.postgres.store import Store
 from flowfabric.backends.postgres.wakes import Wakes
+from flowfabric.backends.reading.change import number_of, wait_for_changes
 from flowfabric.contract import limits
 from flowfabric.contract.change import Change, ChangePage, ChangeRead, decode_change
-from flowfabric.contract.errors import InvalidInput
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.projections import info
 
@@ -42,32 +43,25 @@ class PostgresChanges:
     async def read(self, command: ChangeRead) -> ChangePage:
         """Read the changes after a cursor, waiting for one."""
         command.check()
-        after = _number(command.after)
+        after = number_of(command.after)
         if after is None or self._now_ms() - self._renewed_at_ms >= RENEWED_EVERY_S * 1_000:
             newest = await self._follow()
             if after is None:
                 return ChangePage(changes=(), next_cursor=str(newest), trimmed=False)
         deadline = time.monotonic() + command.wait_ms / 1_000
 
-        async def look() -> ChangePage:
-            nonlocal after
-            assert after is not None, "the first page has been answered"
+        async def read_page(cursor: str) -> ChangePage:
             pause_s = LOOK_AGAIN_S
             while True:
-                page, is_held_up = await self._page(command, after)
-                after = int(page.next_cursor)
-                if page.changes or page.trimmed or not is_held_up or time.monotonic() >= deadline:
+                page, is_held_up = await self._page(command, int(cursor))
+                if page.next_cursor != cursor or not is_held_up or time.monotonic() >= deadline:
                     return page
                 # Nobody tells when the transactions end that hold it up.
                 await asyncio.sleep(pause_s)
                 pause_s = min(pause_s * 2, LOOK_AGAIN_MAX_S)
 
-        return await self._wakes.wait_for(
-            look,
-            lambda page: bool(page.changes) or page.trimmed,
-            execution_id=FEED,
-            wait_ms=command.wait_ms,
-        )
+        waits = partial(self._wakes.wait_for, execution_id=FEED)
+        return await wait_for_changes(read_page, waits, str(after), command.wait_ms)
 
     async def _follow(self) -> int:
         """Have changes written for another while; return the latest one that is settled."""
@@ -103,14 +97,6 @@ class PostgresChanges:
 
     def _now_ms(self) -> float:
         return self._clock.now_ms() if self._clock is not None else time.monotonic() * 1_000
-
-
-def _number(cursor: str | None) -> int | None:
-    if cursor is None:
-        return None
-    if not (cursor.isascii() and cursor.isdigit()) or len(cursor) > 18:
-        raise InvalidInput("cursor is not one that change.read returned", field="after")
-    return int(cursor)
 
 
 def _change(row: Any) -> Change:

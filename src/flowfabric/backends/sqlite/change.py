@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Awaitable, Iterable
 from functools import partial
 from typing import Any, Final
 
 from flowfabric.backends import assets
+from flowfabric.backends.reading.change import number_of, wait_for_changes
 from flowfabric.backends.sqlite import rows
 from flowfabric.backends.sqlite.readers import Readers
 from flowfabric.backends.sqlite.rows import Snapshot
@@ -15,7 +16,6 @@ from flowfabric.backends.waiting import wait_for
 from flowfabric.backends.wakeups import Wakeups
 from flowfabric.contract import limits
 from flowfabric.contract.change import Change, ChangePage, ChangeRead, decode_change
-from flowfabric.contract.errors import InvalidInput
 from flowfabric.contract.execution import ExecutionInfo
 from flowfabric.rules import execution as rules
 
@@ -39,7 +39,7 @@ class SqliteChanges:
     async def read(self, command: ChangeRead) -> ChangePage:
         """Read the changes after a cursor, waiting for one."""
         command.check()
-        after = _number(command.after)
+        after = number_of(command.after)
         if (
             after is None
             or self._until_ms - limits.CHANGES_KEPT_MS + RENEWED_EVERY_MS < self._writer.now_ms()
@@ -48,28 +48,11 @@ class SqliteChanges:
             if after is None:
                 return ChangePage(changes=(), next_cursor=str(newest), trimmed=False)
 
-        async def look() -> ChangePage:
-            nonlocal after
-            assert after is not None, "the first page has been answered"
-            # In memory a read may run twice, if another operation of its group fails.
-            page, after = await self._readers.read(partial(_page, command=command, after=after))
-            return page
+        def read_page(cursor: str) -> Awaitable[ChangePage]:
+            return self._readers.read(partial(_page, command=command, after=int(cursor)))
 
-        return await wait_for(
-            look,
-            lambda page: bool(page.changes) or page.trimmed,
-            wakeups=self._wakeups,
-            execution_id=BELL,
-            wait_ms=command.wait_ms,
-        )
-
-
-def _number(cursor: str | None) -> int | None:
-    if cursor is None:
-        return None
-    if not cursor.isdigit() or len(cursor) > 18:
-        raise InvalidInput("cursor is not one that change.read returned", field="after")
-    return int(cursor)
+        waits = partial(wait_for, wakeups=self._wakeups, execution_id=BELL)
+        return await wait_for_changes(read_page, waits, str(after), command.wait_ms)
 
 
 def _keep_writing(transaction: Transaction) -> tuple[int, int]:
@@ -101,8 +84,8 @@ def note(transaction: Transaction, execution_id: str, changes: Iterable[str]) ->
         transaction.news.changed.add(BELL)
 
 
-def _page(snapshot: Snapshot, command: ChangeRead, after: int) -> tuple[ChangePage, int]:
-    """Read one page, and the cursor after it."""
+def _page(snapshot: Snapshot, command: ChangeRead, after: int) -> ChangePage:
+    """Read one page."""
     first = snapshot.first(_SQL["after"])[0]
     trimmed = after < first
     found = snapshot.all(_SQL["page"], (max(after, first), LOOKED_AT_MAX))
@@ -118,7 +101,7 @@ def _page(snapshot: Snapshot, command: ChangeRead, after: int) -> tuple[ChangePa
             changes.append(change)
             if len(changes) == command.limit:
                 break
-    return ChangePage(changes=tuple(changes), next_cursor=str(after), trimmed=trimmed), after
+    return ChangePage(changes=tuple(changes), next_cursor=str(after), trimmed=trimmed)
 
 
 def _info(definition: Any, record: Any) -> ExecutionInfo | None:

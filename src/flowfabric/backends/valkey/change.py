@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
+from functools import partial
 from typing import Any, Final
 
 from flowfabric.backends import waiting
+from flowfabric.backends.reading.change import wait_for_changes
 from flowfabric.backends.valkey.feeds import Entry, Feed, Place, after, unpack
 from flowfabric.backends.valkey.record import FIELDS, decode
 from flowfabric.backends.valkey.scatter import scatter
@@ -57,18 +59,13 @@ class ValkeyChanges:
         if place is None:
             place = await self._former(command.after)
 
-        async def look() -> ChangePage:
-            return await self._page(command, place)
+        def read_page(cursor: str) -> Awaitable[ChangePage]:
+            return self._page(command, _place(cursor) or place)
 
         if command.wait_ms > 0:
             await self._hear()
-        return await waiting.wait_for(
-            look,
-            lambda page: bool(page.changes) or page.trimmed,
-            wakeups=self._store.wakeups,
-            execution_id=BELL,
-            wait_ms=command.wait_ms,
-        )
+        waits = partial(waiting.wait_for, wakeups=self._store.wakeups, execution_id=BELL)
+        return await wait_for_changes(read_page, waits, _cursor(place), command.wait_ms)
 
     async def _former(self, cursor: str) -> Place:
         """Return the place of a cursor that an earlier version gave, with the number of each partition's entry."""
