@@ -13,7 +13,7 @@ from flowfabric.rules import view
 
 SMALL: dict[str, dict[str, int]] = {
     "decisions": {
-        "rules.view.AT_ONCE_MAX": 8,
+        "rules.view.AT_ONCE_MAX": 10,
         "rules.results_in_use.DEPENDENTS_AT_ONCE": 1,
         "backends.composed.settling.TOGETHER_MAX": 2,
     },

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from flowfabric import App, Context, PermanentError
+from flowfabric import App, Context, Outcome, PermanentError
 from flowfabric.backends.composed.settling import Settling
 from flowfabric.contract.lane import LaneSetState
 from flowfabric.contract.states import LaneState
@@ -63,3 +63,25 @@ async def test_a_dependent_that_is_claimed_first_waits_for_the_result(ff, monkey
     run = await rerun_source(ff, fails_again=fails_again)
     await ff.advance(seconds=60)
     assert [each.value for each in await run.result(timeout=0)] == [None if fails_again else 1] * WIDE
+
+
+@app.task
+async def count_successes(found: list[Outcome[int]]) -> int:
+    return sum(each.failed is None for each in found)
+
+
+@pytest.mark.parametrize("count", [2, WIDE])
+async def test_outcomes_wait_for_the_members_of_a_cancelled_workflow(ff, count) -> None:
+    """Their former cancels count no more when the workflow is rerun."""
+    flow = app.workflow("all")
+    parts = [flow.add(source.using(name=f"source{n}"), fails_again=False) for n in range(count)]
+    run = await ff.client.submit(flow.add(count_successes, found=flow.outcomes(parts).result))
+    await ff.advance(seconds=1)
+    await run.cancel()
+    await ff.advance(seconds=1)
+    await run.rerun()
+    await ff.advance(seconds=1)
+    states = [each.execution.public_state.value for each in await read_members(ff.backend, run.id)]
+    assert states[-2:] == ["waiting_children"] * 2
+    await ff.advance(seconds=10)
+    assert await run.result(timeout=0) == count

@@ -12,16 +12,19 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from flowfabric.backends.deciding import Decider
 from flowfabric.contract.errors import Refused
 from flowfabric.contract.flow_graph import FlowMember, member_id
 from flowfabric.contract.ids import mint_uuid
 from flowfabric.contract.relations import CancellationPolicy, OnSatisfied
 from flowfabric.contract.states import TERMINAL_STATES, FailureClass
+from flowfabric.rules.absorbing import DEPENDENTS_MAX
 from tests.conformance.flow.building import flow_id, member
 from tests.conformance.world import World, payload
 from tests.simulator import bounds
 
 SEEDS = int(os.environ.get("FLOWFABRIC_WORKFLOW_SEEDS", "40"))
+FORMER_FAILURES = (65, 86, 415, 854)
 ROOT = ""
 
 
@@ -120,6 +123,8 @@ class Play:
         for lease in leases:
             each = self.members[self.names[lease.execution_id]]
             got = json.loads((await self.world.execution.read_context(lease.execution_id)).input.data)
+            for edge in each.after if each.takes_failures else ():
+                assert await self.state(edge.name) in TERMINAL_STATES
             if not each.need and not each.takes_failures:
                 for edge in each.after:
                     assert await self.state(edge.name) == "completed"
@@ -171,10 +176,12 @@ class Play:
         return states[ROOT]
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", sorted({*range(SEEDS), *FORMER_FAILURES}))
 async def test_a_rerun_finishes_it_and_repeats_no_success(world: World, seed: int, monkeypatch) -> None:
     if seed % 3:
         bounds.lower(["decisions", "parts"], monkeypatch.setattr)
+        # A decision needs room for the dependents that `absorbing` looks at.
+        monkeypatch.setattr(Decider.together, "__defaults__", ((), 2 * DEPENDENTS_MAX))
     play = Play(world, seed)
     await (play.create() if seed % 4 else play.create_step_by_step())
     disturbances = play.chance.choice([0, 1, 2, 4, 8])
