@@ -8,10 +8,13 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from flowfabric import connect
+from flowfabric.cli import checking
+from flowfabric.contract import limits
 from flowfabric.contract.execution import ExecutionList
 from flowfabric.contract.step import StepList
 from flowfabric.testing import Embedded, Lab, WouldFail, embedded
@@ -250,3 +253,13 @@ def test_histories_are_saved_for_tests(shop: Path) -> None:
     done = flowfabric("check", "empty.py", *store, "--all-tasks", "--format", "github", cwd=shop)
     assert done.returncode == 5
     assert "::error title=refund::3 runs wait for the task refund, which this app has not\n" in done.stdout
+
+
+async def test_runs_behind_many_others_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A page of a list may be empty although more follows."""
+    monkeypatch.setattr(limits, "LIST_LOOKED_AT_MAX", 3)
+    async with embedded() as ff:
+        for kind in ("rare", *["common"] * 30):
+            await ff.client.submit(kind)
+        places = await checking._waiting(Mock(), ff.client, None, 1)
+    assert {place.kind: place.runs for place in places} == {"rare": 1, "common": 30}
