@@ -33,6 +33,7 @@ SMALL: dict[str, dict[str, int]] = {
         "backends.composed.limits.admission.DRAIN_AFTER": 1,
     },
     "caches": {
+        "backends.composed.limits.admission.ADMITTED_MAX": 1,
         "backends.composed.limits.implied.TERMS_MAX": 1,
         "backends.composed.presence.REMEMBERED_MAX": 1,
         "backends.composed.versions.REMEMBERED_MAX": 1,
@@ -53,10 +54,12 @@ SMALL: dict[str, dict[str, int]] = {
         "backends.frame_pages.PAGE_BYTES_MAX": 1,
         "backends.sqlite.writer.FRAMES_DROPPED_MAX": 2,
         "worker.frames.BATCH_FRAMES_MAX": 2,
+        "contract.limits.LOG_LINES_AT_ONCE": 1,
     },
     "readers": {
         "client.family.WAITING_MAX": 1,
         "client.family.SEVERAL": 1,
+        "client.family.LIVE_MAX": 2,
         "backends.sqlite.change.LOOKED_AT_MAX": 2,
     },
     "steps": {"worker.replay.sequencer.BATCH_STEPS_MAX": 1},
@@ -66,6 +69,10 @@ SMALL: dict[str, dict[str, int]] = {
         "backends.composed.merging.AT_ONCE": 1,
         "client.merged_results.AT_ONCE": 1,
     },
+    "merged": {"contract.limits.MERGED_BYTES_MAX": 60},
+    "searches": {"contract.limits.LIST_LOOKED_AT_MAX": 20, "backends.composed.hiding.PAGES_MAX": 1},
+    "reports": {"contract.limits.REPORTS_REMEMBERED": 2},
+    "undos": {"worker.kept_undos.COUNT_MAX": 1},
     "undoing": {"worker.undoing_called.ONE_BY_ONE_MAX": 1},
 }
 _OF_VALKEY = """

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from flowfabric import Client
+from flowfabric.client.merged_results import read_result
 from flowfabric.contract import limits
 from flowfabric.contract.attempt import AttemptList
 from flowfabric.contract.budget import BudgetList, BudgetListUsage
@@ -165,7 +166,7 @@ async def read_outcome(cluster: Any, history: History) -> Outcome:
         try:
             outcome.runs[info.execution_id] = Run(
                 info,
-                await backend.execution.read_result(ExecutionReadResult(**run)) if has_ended else None,
+                await read_result(backend, ExecutionReadResult(**run)) if has_ended else None,
                 await _all(backend.attempt.list, AttemptList, "attempts", **run),
                 (await backend.lease.history(LeaseHistory(**run, limit=1_000))).events,
                 await _frames(backend, info.execution_id) if info.execution_id in streamed else [],

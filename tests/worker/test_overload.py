@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
 from flowfabric import App, Context
 from flowfabric.backends.renewing import renew_all
-from flowfabric.contract.errors import OutcomeUnknown
+from flowfabric.contract import limits
+from flowfabric.contract.budget import BudgetCreate
+from flowfabric.contract.errors import OutcomeUnknown, Refused
 from flowfabric.contract.execution import ExecutionCreate, ExecutionCreateMany, ExecutionList
 from flowfabric.contract.lease import LeaseClaim
 from flowfabric.contract.payloads import Payload
@@ -33,7 +36,8 @@ def fail(store, verb: str, error: type[Exception], times: int = 1) -> None:
         if not failures:
             return await operation(command)
         if failures.pop() is OutcomeUnknown:
-            await asyncio.gather(operation(command), return_exceptions=True)
+            with suppress(Refused):
+                await operation(command)
         raise error
 
     setattr(store, verb, failing)
@@ -103,6 +107,7 @@ async def test_a_batch_reports_the_runs_that_it_has_created(ff, error) -> None:
 
 
 async def test_a_schedule_is_late_by_seconds_only(ff, error) -> None:
+    await ff.advance()
     await ff.client.schedules.set(talk, "1h", name="talks")
     due_s = (await ff.client.schedules.describe("talks")).next_at_ms[0] / 1_000
     fail(ff.backend.execution, "create", error)
@@ -110,3 +115,16 @@ async def test_a_schedule_is_late_by_seconds_only(ff, error) -> None:
     assert (
         await ff.backend.execution.list(ExecutionList(kind="talk", state=PublicState.SUSPENDED))
     ).executions
+
+
+@app.task(budget="tokens")
+async def spend(ctx: Context, count: int) -> None:
+    await asyncio.gather(*(ctx.step(f"ask {n}", ctx.usage.report, tokens=1) for n in range(count)))
+
+
+async def test_a_repeated_report_counts_once_among_many(ff, error) -> None:
+    await ff.backend.budget.create(BudgetCreate(budget_id="tokens", hard={"tokens": 1_000}))
+    fail(ff.backend.budget, "spend", error, 10)
+    count = 2 * limits.REPORTS_REMEMBERED + 5
+    await (await ff.submit(spend, count=count)).result()
+    assert [each.used for each in await ff.client.budgets.list()] == [{"tokens": count}]
