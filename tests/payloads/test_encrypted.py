@@ -249,6 +249,28 @@ async def test_keys_are_replaced_while_runs_go_on(
             await runs[0].result()
 
 
+async def test_a_long_attempt_keeps_its_key_on_a_busy_worker(keys: Path, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("flowfabric.payloads.keys.RUNS_KNOWN_MAX", 1)
+    busy, begun, may_end = App("busy"), asyncio.Event(), asyncio.Event()
+
+    @busy.task
+    async def work(is_long: bool) -> str:
+        begun.set()
+        if is_long:
+            await may_end.wait()
+        return SECRET
+
+    async with working(f"sqlite:///{tmp_path / 'store.db'}", busy, tmp_path) as ff:
+        run = await ff.submit(work, is_long=True)
+        await begun.wait()
+        write(keys, f"{new_key('two')}\n{keys.read_text()}", monkeypatch)
+        await (await ff.submit(work, is_long=False)).result()
+        may_end.set()
+        await run.result()
+        stored = await ff.stores.inner.execution.read_result(ExecutionReadResult(execution_id=run.id))
+    assert b'"one:' in stored.result.data
+
+
 async def test_encryption_begins_while_runs_go_on(
     tmp_path: Path, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

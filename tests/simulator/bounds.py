@@ -39,7 +39,6 @@ SMALL: dict[str, dict[str, int]] = {
         "backends.composed.versions.REMEMBERED_MAX": 1,
         "backends.shared_ledger.LEFT_MAX": 2,
         "backends.sqlite.catalog._REMEMBERED_MAX": 2,
-        "payloads.keys.RUNS_KNOWN_MAX": 1,
         "payloads.large.WRITTEN_KNOWN_MAX": 1,
     },
     "namespaces": {"backends.composed.limits.admissions.BOOKS_MAX": 1},

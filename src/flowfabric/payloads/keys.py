@@ -8,12 +8,13 @@ from __future__ import annotations
 import base64
 import binascii
 import re
-from collections import OrderedDict
+from collections import deque
 from functools import cached_property
 from importlib.util import find_spec
 from pathlib import Path
 from secrets import token_bytes
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.secret_files import misuse, read_secret_file, stamp_of
@@ -56,6 +57,12 @@ class Key:
         return self.derive("name", 32)
 
 
+class KeyOfRun:
+    """The name of a run's key. It is remembered for the latest runs, and for as long as an attempt holds this."""
+
+    name: str = ""
+
+
 class Keys:
     """The keys of a file. No message quotes one."""
 
@@ -66,7 +73,8 @@ class Keys:
         self._path: Path = path
         self._stamp: object = None
         self._keys: dict[str, Key] = {}
-        self._of_runs: OrderedDict[str, str] = OrderedDict()
+        self._of_runs: WeakValueDictionary[str, KeyOfRun] = WeakValueDictionary()
+        self._latest: deque[KeyOfRun] = deque(maxlen=RUNS_KNOWN_MAX)
         self._read()
 
     def _read(self) -> dict[str, Key]:
@@ -90,15 +98,18 @@ class Keys:
 
         Stores compare repeated commands with the first one, and would take another key for another value.
         """
-        known = self._read()
-        return known.get(self._of_runs.get(run or "", "")) or next(iter(known.values()))
+        known, own = self._read(), self._of_runs.get(run or "")
+        return known.get(own.name if own is not None else "") or next(iter(known.values()))
 
     def note(self, run: str, name: str) -> None:
         """Remember which key a run began with."""
-        self._of_runs[run] = name
-        self._of_runs.move_to_end(run)
-        if len(self._of_runs) > RUNS_KNOWN_MAX:
-            self._of_runs.popitem(last=False)
+        own = self.hold(run)
+        own.name = name
+        self._latest.append(own)
+
+    def hold(self, run: str) -> KeyOfRun:
+        """Return the entry of a run, which stays while the caller keeps it."""
+        return self._of_runs.setdefault(run, KeyOfRun())
 
     def find(self, name: str) -> Key:
         """Return a key by its name. Raises: `KeyMissing`."""
