@@ -75,10 +75,11 @@ SMALL: dict[str, dict[str, int]] = {
     "undoing": {"worker.undoing_called.ONE_BY_ONE_MAX": 1},
 }
 _OF_VALKEY = """
-    catalog._READ_BATCH catalog._REMEMBERED_MAX claim_anywhere.MANY claim_bells.TOKENS_AT_ONCE claim_bells.RINGS_PER_CALL
+    catalog._READ_BATCH catalog._REMEMBERED_MAX claim_anywhere.MANY claim_bells.TOKENS_AT_ONCE
     completing.TOGETHER_MAX execution.FIRST_ATTEMPTS frames.FIRST_CHUNK frames.CHUNK_MAX frames.ATTEMPTS_AT_ONCE
     hints.GIVEN_PER_CALL_MAX hints.OFFERS_PER_CALL_MAX listing.RECORDS_AT_ONCE lost.RECORDS_AT_ONCE merging.FIRST_PIECE
     merging.PIECE_MAX timers.PARTITIONS_AT_ONCE watch.OFFERS_AT_ONCE worker._DEAD_BATCH lease.GRANT_AT_ONCE
+    claim_bells.RINGS_PER_CALL
 """
 _OF_POSTGRES = """
     batching.COMMANDS_MOST catalog._REMEMBERED_MAX claim.INPUTS_AT_ONCE lease.LOST_AT_ONCE listen.WAITED_FOR_MAX

@@ -53,10 +53,10 @@ class CallNames:
     def next_free(self, name: str) -> str:
         """Return a name, with a number from its second use on."""
         number = self._lowest.get(name, 1)
-        while _numbered(name, number) in self._taken:
+        while _with_number(name, number) in self._taken:
             number += 1
         self._lowest[name] = number
-        while (found := _numbered(name, number)) in self._requested or found in self._taken:
+        while (found := _with_number(name, number)) in self._requested or found in self._taken:
             number += 1
         return found
 
@@ -71,5 +71,5 @@ class CallNames:
         self._lowest.clear()
 
 
-def _numbered(name: str, number: int) -> str:
+def _with_number(name: str, number: int) -> str:
     return name if number == 1 else f"{name} ({number})"

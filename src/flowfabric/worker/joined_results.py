@@ -59,7 +59,7 @@ class _RawOutcome(msgspec.Struct, frozen=True):
     failed: MemberFailure | None = None
 
 
-class Joined(Several[Any]):
+class JoinDecoder(Several[Any]):
     """Decodes the result of a race, of a quorum, or of a list of outcomes."""
 
     def __init__(self, join: FlowMember, tasks: Sequence[Submittable[Any]]) -> None:
@@ -68,7 +68,7 @@ class Joined(Several[Any]):
         self._join: FlowMember = join
         self._tasks: Sequence[Submittable[Any]] = tasks
         self.mixed_joins: list[str] = [
-            name for each in tasks if isinstance(each, Joined) for name in each.mixed_joins
+            name for each in tasks if isinstance(each, JoinDecoder) for name in each.mixed_joins
         ]
         """Races and quorums of members with different result types: `with_winners` reads their winners."""
         if join.need and any(_result_type(each) != _result_type(tasks[0]) for each in tasks):
@@ -110,7 +110,7 @@ class Joined(Several[Any]):
                     return self._decode_part(each, data, winners)
             place = 0
         task = self._tasks[place]
-        if isinstance(task, Joined):
+        if isinstance(task, JoinDecoder):
             return task._decode(data, winners)
         return task.decode_result(Payload(bytes(data), JSON_CONTENT_TYPE))
 

@@ -89,10 +89,10 @@ def _in_order(value: Any, plain: Any, *, by_value: bool) -> Any:
         written[place] = _in_order(part, written[place], by_value=by_value)
     if not isinstance(value, _SETS) or not isinstance(plain, list):
         return written
-    return _sorted([*parts], written, by_value=by_value)
+    return _sort_members([*parts], written, by_value=by_value)
 
 
-def _sorted(members: list[Any], written: list[Any], *, by_value: bool) -> list[Any]:
+def _sort_members(members: list[Any], written: list[Any], *, by_value: bool) -> list[Any]:
     if not by_value and _are_numbers(members):
         return written
     keys = members if by_value and not any(isinstance(each, _SETS) for each in members) else written
