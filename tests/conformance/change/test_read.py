@@ -194,8 +194,7 @@ async def test_malformed(world: World, fields: dict[str, Any]) -> None:
 @pytest.mark.every_store
 async def test_a_wait_passes_over_unwanted_changes(local: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """The wanted change is many pages behind the cursor, and nothing happens any more that would wake the reader."""
-    for store in ("sqlite", "valkey", "postgres"):
-        monkeypatch.setattr(f"flowfabric.backends.{store}.change.LOOKED_AT_MAX", 2)
+    monkeypatch.setattr(f"{type(local.backend.change).__module__}.LOOKED_AT_MAX", 2)
     after = await begin(local)
     for _ in range(30):
         await local.create(namespace="other")
