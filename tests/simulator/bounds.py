@@ -71,7 +71,6 @@ SMALL: dict[str, dict[str, int]] = {
     "merged": {"contract.limits.MERGED_BYTES_MAX": 60},
     "searches": {"contract.limits.LIST_LOOKED_AT_MAX": 20, "backends.composed.hiding.PAGES_MAX": 1},
     "reports": {"contract.limits.REPORTS_REMEMBERED": 2},
-    "undos": {"worker.kept_undos.COUNT_MAX": 1},
     "undoing": {"worker.undoing_called.ONE_BY_ONE_MAX": 1},
 }
 _OF_VALKEY = """

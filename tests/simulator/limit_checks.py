@@ -80,7 +80,7 @@ def check_max_running(outcome: Outcome, history: History) -> None:
         for call in reversed([*history.called("quota.create")])
         if call.is_ok
         and call.command.quota_id == "lane:default"
-        and not history.had(*DELAYING_FAULTS, since=call.ended)
+        and not history.had(*DELAYING_FAULTS, "hiccups", since=call.ended)
     }
     spans = defaultdict(list)
     for note, leased_at, end in _starts(outcome, history):

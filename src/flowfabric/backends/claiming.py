@@ -206,7 +206,7 @@ class Claiming:
             if used is not None and used.users > 0:
                 return
             if used is not None and used.ending is not None:
-                leases = await _outcome(_call_until_answered(used.ending))
+                leases = await _outcome(call_until_answered(used.ending))
             told = used.answered if used is not None else ()
             await asyncio.gather(*(self._hand_back(lease) for lease in leases if lease.lease_id not in told))
         finally:
@@ -218,7 +218,7 @@ class Claiming:
     async def _hand_back(self, lease: Lease) -> None:
         with contextlib.suppress(FlowFabricError):
             # Where it fails, the lease expires by itself.
-            await _call_until_answered(lambda: self._release(LeaseRelease.unheard(lease)))
+            await call_until_answered(lambda: self._release(LeaseRelease.unheard(lease)))
 
     def _forget(self, key: _Key, used: _Open) -> None:
         if used.users == 0 and not used.lock.locked() and self._open.get(key) is used:
@@ -245,7 +245,7 @@ async def _outcome(leasing: Awaitable[tuple[Lease, ...]]) -> tuple[Lease, ...]:
     return leases if not isinstance(leases, BaseException) else ()
 
 
-async def _call_until_answered(call: Callable[[], Awaitable[T]]) -> T:
+async def call_until_answered(call: Callable[[], Awaitable[T]]) -> T:
     """Make a call again while its outcome is unknown or the store away: nobody else does.
 
     Raises: as the call; Unavailable after a while.

@@ -10,7 +10,7 @@ import pytest
 from flowfabric.backends import losses
 from flowfabric.backends.composed import versions
 from flowfabric.contract import limits
-from flowfabric.contract.errors import ResourceExhausted, RouteLimitExceeded, Unavailable
+from flowfabric.contract.errors import OutcomeUnknown, ResourceExhausted, RouteLimitExceeded, Unavailable
 from flowfabric.contract.lease import CALLER_GONE
 from flowfabric.contract.limit import KindQuota
 from flowfabric.contract.versions import OTHER_CODE, OTHER_INPUT
@@ -240,6 +240,22 @@ async def test_a_lease_that_cannot_be_turned_back(
     run = await begun(local, "1")
     monkeypatch.setattr(versions.rules, "turn_back", fail)
     assert [(lease.execution_id, lease.version) for lease in await claim(local, "2")] == [(run, None)]
+
+
+async def test_turning_back_is_repeated_after_a_lost_call(
+    local: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The run's own version gets it at once."""
+    turn_back = versions.rules.turn_back
+
+    def fail(*_: object, **__: object) -> None:
+        monkeypatch.setattr(versions.rules, "turn_back", turn_back)
+        raise OutcomeUnknown
+
+    await start(local, "1", "2")
+    run = await begun(local, "1")
+    monkeypatch.setattr(versions.rules, "turn_back", fail)
+    assert [await claimed(local, version) for version in "21"] == [[], [run]]
 
 
 async def test_an_outage_of_the_store_ends_no_version(world: World) -> None:

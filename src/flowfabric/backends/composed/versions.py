@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from flowfabric.backends.claim_ids import Asking, ClaimIds
-from flowfabric.backends.claiming import HAND_BACK_WITHIN_S
+from flowfabric.backends.claiming import HAND_BACK_WITHIN_S, call_until_answered
 from flowfabric.backends.composed.hiding import create_hidden
 from flowfabric.backends.deciding import Decider
 from flowfabric.backends.origins import Origin, read_origin
@@ -160,8 +160,9 @@ class Versions:
             is_moved = moved.route == found.route or await self._reroute(moved, lease.lease_id)
             lease = replace(lease, route=moved.route) if is_moved else lease
         fence = lease.fence
-        try:
-            with suppress(OutcomeUnknown), suppress_refusal():
+
+        async def turn_back() -> None:
+            with suppress_refusal():
                 await decide(
                     lease.execution_id,
                     lambda loaded, now_ms: rules.turn_back(
@@ -169,6 +170,13 @@ class Versions:
                     ),
                     fence=fence,
                 )
+
+        try:
+            await turn_back()
+        except OutcomeUnknown:
+            # The lease may be over, so no worker gets it. If it ran out, the run would belong to this version.
+            with suppress(FlowFabricError):
+                await call_until_answered(turn_back)
         except FlowFabricError:
             return lease
         return None
