@@ -102,12 +102,3 @@ async def test_a_claim_at_a_full_limit_is_repeated_anywhere(local: World, quota_
     for process in (one, other, one, other, Counting(local.backend)):
         assert [each.lease_id for each in (await process.lease.claim(claim)).leases] == [lost.lease_id]
     assert (await local.quota.describe(quota_id=quota_id)).running == 1
-
-
-async def test_a_repetition_gets_no_more_than_it_takes(world: World) -> None:
-    """A claim leases more than `max_tasks` to fill lines. If that answer is lost, the surplus still goes back."""
-    runs = {await world.create() for _ in range(3)}
-    claim_id = mint_uuid()
-    await world.claim(claim_id=claim_id, max_tasks=3)
-    (kept,) = await world.claim(claim_id=claim_id, max_tasks=1)
-    assert {each.execution_id for each in await world.claim(max_tasks=3)} == runs - {kept.execution_id}

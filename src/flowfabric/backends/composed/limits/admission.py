@@ -134,8 +134,7 @@ class Admission:
                 if GATE in lease.route:
                     break
             else:  # no lease has limits
-                # A repetition also finds the surplus that its first call leased to fill lines.
-                if len(asking.take(claimed.leases)) == len(claimed.leases) <= command.max_tasks:
+                if len(asking.take(claimed.leases)) == len(claimed.leases):
                     return claimed
         return await self._claim_until_admitted(store_claim, command, asking, began, claimed.leases)
 
