@@ -177,7 +177,7 @@ async def overloaded_store(cluster: Cluster, chance: random.Random, seconds: flo
 
 
 async def hiccups(cluster: Cluster, chance: random.Random, seconds: float) -> None:
-    """Refuse a statement or lose an answer now and then. That excuses nothing: it happens every day."""
+    """Refuse a statement or lose an answer now and then. That excuses hardly any check: it happens every day."""
     rare = {"refused": 0.02, "refusal": chance.choice([ResourceExhausted, Unavailable]), "unknown": 0.02}
     await asyncio.gather(
         _set_for(seconds, cluster.store, **rare), _set_for(seconds, cluster.network, lost_answers=0.02)

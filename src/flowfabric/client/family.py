@@ -16,7 +16,7 @@ import msgspec
 
 from flowfabric.contract import ids, limits
 from flowfabric.contract.backend import Stores
-from flowfabric.contract.errors import ExecutionNotFound, FlowNotFound, InvalidOffset, RouteNotFound
+from flowfabric.contract.errors import ExecutionNotFound, InvalidOffset
 from flowfabric.contract.execution import ExecutionReadState
 from flowfabric.contract.flow import FlowListMembers, MemberInfo
 from flowfabric.contract.ids import ExecutionId
@@ -24,6 +24,7 @@ from flowfabric.contract.paging import pages
 from flowfabric.contract.relations import FLOW_LANE
 from flowfabric.contract.states import TERMINAL_STATES
 from flowfabric.contract.step import UNDOER
+from flowfabric.contract.transient import suppress_refusal
 from flowfabric.deadlines import within
 
 LOOK_EVERY_S: Final = 0.5
@@ -305,7 +306,7 @@ class Family(Generic[FrameT]):
         if self._is_alone or above in self._finished:
             return self._finished.get(above, found)
         command = FlowListMembers(flow_id=above.execution_id, limit=limits.FLOW_PAGE_MAX)
-        with suppress(FlowNotFound, RouteNotFound):  # it has called nothing, or the server has no calls
+        with suppress_refusal():  # it has called nothing, or this client may not list its calls
             async for page in pages(self._stores.flow.list_members, command):
                 for member in page.members:
                     info, name = member.execution, _name(above.name, member)
