@@ -11,7 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -125,7 +125,7 @@ class Versions:
         """
         namespace = leases[0].namespace
         try:
-            origins = await asyncio.gather(*(read_origin(self._ask, lease) for lease in leases))
+            origins = await asyncio.gather(*(read_origin(self._decided.carry_out, lease) for lease in leases))
             fleet = (await self._fleet(namespace, version)).fleet
             if any(
                 rules.needs_reading(fleet, lease, version, origin.owner)
@@ -144,10 +144,6 @@ class Versions:
             )
 
         return [lease for lease in await asyncio.gather(*map(settle, leases, origins)) if lease is not None]
-
-    def _ask(self, operation: str, command: Any) -> Awaitable[Any]:
-        concept, _, verb = operation.partition(".")
-        return getattr(self._decided.stores[concept], verb)(command)
 
     async def _move(
         self, lease: Lease, place: rules.Elsewhere, runner: WorkerInstance | None
