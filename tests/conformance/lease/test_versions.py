@@ -242,6 +242,28 @@ async def test_a_lease_that_cannot_be_turned_back(
     assert [(lease.execution_id, lease.version) for lease in await claim(local, "2")] == [(run, None)]
 
 
+async def test_no_worker_gets_a_lease_whose_route_is_unknown(
+    local: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its fence may be stale. So turning it back is repeated, also after a plain refusal."""
+    turn_back = versions.rules.turn_back
+
+    async def lose_answer(*_: object) -> bool:
+        raise OutcomeUnknown
+
+    def fail(*_: object, **__: object) -> None:
+        monkeypatch.setattr(versions.rules, "turn_back", turn_back)
+        raise ResourceExhausted
+
+    await start(local, "1", "2")
+    run = await begun(local, "1")
+    monkeypatch.setattr(versions.Versions, "_reroute", property(lambda _: lose_answer), raising=False)
+    monkeypatch.setattr(versions.rules, "turn_back", fail)
+    assert await claimed(local, "2") == []
+    await local.advance(limits.VERSION_AGAIN_MS)
+    assert await claimed(local, "1") == [run]
+
+
 async def test_turning_back_is_repeated_after_a_lost_call(
     local: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

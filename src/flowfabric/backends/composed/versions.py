@@ -149,12 +149,14 @@ class Versions:
         self, lease: Lease, place: rules.Elsewhere, runner: WorkerInstance | None
     ) -> Lease | None:
         """Put a run on its track and take the lease back; return the lease if the store fails to take it."""
-        decide, is_moved = self._decided.decide, False
-        with suppress(FlowFabricError):  # then a short delay keeps this claim from taking it again
+        decide, is_moved, is_fence_known = self._decided.decide, False, True
+        try:
             found = await decide(lease.execution_id, lambda loaded, _: Decision(reply=loaded.definition))
             moved = rules.on_track(found, place.track)
             is_moved = moved.route == found.route or await self._reroute(moved, lease.lease_id)
             lease = replace(lease, route=moved.route) if is_moved else lease
+        except FlowFabricError as error:  # a short delay keeps this claim from taking it again
+            is_fence_known = not isinstance(error, OutcomeUnknown)  # the route is a part of it
         fence = lease.fence
 
         async def turn_back() -> None:
@@ -169,12 +171,12 @@ class Versions:
 
         try:
             await turn_back()
-        except OutcomeUnknown:
-            # The lease may be over, so no worker gets it. If it ran out, the run would belong to this version.
+        except FlowFabricError as error:
+            if is_fence_known and not isinstance(error, OutcomeUnknown):
+                return lease
+            # The fence may be stale, so no worker gets it. If the lease ran out, the run would belong to this version.
             with suppress(FlowFabricError):
                 await call_until_answered(turn_back)
-        except FlowFabricError:
-            return lease
         return None
 
     async def _fleet(self, namespace: Namespace, version: str) -> _FleetState:
