@@ -8,6 +8,7 @@ import pytest
 
 from flowfabric import App, Context, SyncContext
 from flowfabric.contract.attempt import AttemptReadLog
+from flowfabric.contract.limits import LOG_LINE_BYTES_MAX
 from flowfabric.testing import Lab
 from flowfabric.worker import Worker, task_output
 from tests.worker.rig import Rig
@@ -51,6 +52,23 @@ async def test_lines(rig: Rig, monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
         ["info seven"],
     ]
     assert "two\nthree\nfrom a thread" in capsys.readouterr().out
+
+
+@app.task
+async def prints_tokens(count: int) -> None:
+    for _ in range(count):
+        print("x", end="")
+
+
+@pytest.mark.parametrize("count", [3, 3 * LOG_LINE_BYTES_MAX])
+async def test_a_last_line_without_its_end(rig: Rig, monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+    """It is stored when the task ends, and cut like any other."""
+    monkeypatch.setattr("sys.stdout", task_output.sys.stdout)
+    task_output.keep_prints()
+    async with Worker(rig.stores, app):
+        await rig.result(run := await rig.submit(prints_tokens, count=count))
+    page = await rig.stores.attempt.read_log(AttemptReadLog(execution_id=run, attempt_index=0))
+    assert [line.text for line in page.lines] == ["x" * min(count, LOG_LINE_BYTES_MAX)]
 
 
 @app.task
