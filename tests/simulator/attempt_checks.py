@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from itertools import pairwise
 from typing import Any
@@ -148,7 +148,11 @@ def check_stopping(outcome: Outcome, history: History) -> None:
 
 
 def check_claims(outcome: Outcome, history: History) -> None:
-    """A claim gets only runs that it asks for and can run, and none from a paused queue."""
+    """A claim gets only runs that it asks for and can run, and none from a paused queue.
+
+    Only a repeated claim may get too many. `check_leases_last` sees that its worker hands them back.
+    """
+    repeats = Counter(each.claim_id for each in history.requested("lease.claim"))
     pauses = _pauses(history) if outcome.has_all_writes else []
     for call in history.called("lease.claim"):
         claim, leases = call.command, call.reply.leases if isinstance(call.reply, LeasesClaimed) else ()
@@ -158,7 +162,7 @@ def check_claims(outcome: Outcome, history: History) -> None:
             )
             if (
                 not fits
-                or len(leases) > claim.max_tasks
+                or (len(leases) > claim.max_tasks and repeats[claim.claim_id] == 1)
                 or (lease.kind == "special" and "gpu" not in claim.capabilities)
             ):
                 history.violate(

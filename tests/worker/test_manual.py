@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from operator import attrgetter
 
 import pytest
+from msgspec.structs import replace
 
 from flowfabric.client.http import HttpStores
 from flowfabric.contract.backend import Backend, Stores
@@ -31,6 +33,7 @@ from flowfabric.contract.states import FrameMode, GrantPurpose, PublicState
 from flowfabric.contract.worker import WorkerList
 from flowfabric.server.run import running
 from flowfabric.worker import WorkerClient
+from flowfabric.worker.attempt import Remote
 from tests.client.cutting import Cut, cutting, without_resends
 from tests.worker.rig import Rig, opened, until
 
@@ -342,3 +345,24 @@ async def test_misuse_is_named(backend: Backend) -> None:
             client(backend, **{option: "gpu"})
     with pytest.raises(Misuse, match="enter the client first"):
         await client(backend).claim_next()
+
+
+async def test_the_surplus_of_a_repeated_claim_goes_back(backend: Backend, rig: Rig) -> None:
+    """A server leases more than a claim takes to look past a full limit, and may fail before it puts them back."""
+    runs = {await rig.submit("any") for _ in range(3)}
+    failures = [OutcomeUnknown()]
+
+    async def call(name: str, command):
+        if name == "lease.claim" and failures:
+            await backend.lease.claim(replace(command, max_tasks=3))
+            raise failures.pop()
+        return await attrgetter(name)(backend)(command)
+
+    async with client(backend) as worker:
+        worker._stores = Remote(call)
+        with pytest.raises(OutcomeUnknown):
+            await worker.claim_next()
+        while (task := await worker.claim_next()) is not None:
+            runs.remove(task.execution_id)
+            await task.complete()
+    assert not runs

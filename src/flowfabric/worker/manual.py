@@ -32,7 +32,7 @@ from flowfabric.contract.lease import (
     ReclaimCapExceeded,
 )
 from flowfabric.contract.states import GrantPurpose
-from flowfabric.contract.transient import TRANSIENT
+from flowfabric.contract.transient import TRANSIENT, suppress_refusal
 from flowfabric.contract.worker import WorkerRegister
 from flowfabric.payloads.settings import with_codec
 from flowfabric.telemetry import log, metrics
@@ -41,6 +41,7 @@ from flowfabric.worker.app import names
 from flowfabric.worker.heartbeat import LeaseKeeper, StoresFactory
 from flowfabric.worker.identity import instance_name
 from flowfabric.worker.instance import Instance
+from flowfabric.worker.leases import DRAINING, release_of
 from flowfabric.worker.manual_task import ClaimedTask, with_input
 
 _LOG: Final = log.get_logger("flowfabric.worker")
@@ -137,6 +138,9 @@ class WorkerClient:
                 claimed = await self._stores.lease.claim(
                     self._instance.claim(wait_ms=wait_ms, claim_id=claim_id)
                 )
+                for surplus in claimed.leases[1:]:  # of a repeated claim
+                    with suppress_refusal():
+                        await self._stores.lease.release(release_of(surplus, DRAINING))
             except BaseException:
                 self._unanswered[claim_id] = first_asked_at or asked_at
                 raise
