@@ -154,6 +154,10 @@ def _meetings(events: list[Event]) -> list[Event]:
     for each in events:
         if each.get("on_hard_limit") == "fail":
             found.append(run | {"plan": [refused, {"do": "wait", "name": "wait"}]})
+        elif each.get("on_hard_limit") == "ask":
+            items = [refused | {"unique": 1}, refused | {"name": "spend1", "reserve": 1, "unique": 1}]
+            plan = [{"do": "gather", "name": "gather", "items": items}, {"do": "wait", "name": "wait"}]
+            found.append(run | {"plan": plan})
         elif each.get("fault") == "payloads_missing":
             plan = [stored, {"do": "sleep", "name": "sleep", "seconds": 1}]
             found.append(run | {"kind": "simple", "plan": plan, "t": max(0, each["t"] - 1)})
@@ -463,6 +467,7 @@ class _Drawer:
                 item |= maybe(1, tokens=[1, 3, 6, 12], seconds=[0, 1]) | maybe(0.4, reserve=[2, 5, 12])
                 item |= maybe(0.5, catch=[1])
                 item |= maybe(0.1, tokens=[BUDGET + 1])
+                item |= {"unique": 1} if item.get("reserve", 0) > 2 else {}
             case "fail":
                 item |= maybe(0.6, times=[1, 2])
             case "call":

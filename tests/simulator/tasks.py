@@ -461,7 +461,7 @@ class Interpreter(Cooperating):
     async def _spend(self, item: Item) -> Any:
         ctx, tokens = self.ctx, item["tokens"]
 
-        async def buy() -> int:
+        async def buy() -> str:
             await pause(item["seconds"])
             self.note("spending", tokens=tokens)
             try:
@@ -470,7 +470,7 @@ class Interpreter(Cooperating):
                 History.current.violate("a pause cuts off a paid step", item, ctx.execution_id)
                 raise
             self.note("spent", tokens=tokens, name=item["name"])
-            return tokens
+            return item["name"]
 
         if self.is_plain:
             with ctx.reserve(tokens=item["reserve"]) if "reserve" in item else contextlib.nullcontext():
@@ -478,7 +478,10 @@ class Interpreter(Cooperating):
         if "reserve" not in item:
             return await ctx.step(item["name"], buy)
         async with ctx.reserve(tokens=item["reserve"]):
-            return await ctx.step(item["name"], buy)
+            value = await ctx.step(ctx.unique_name("turn") if "unique" in item else item["name"], buy)
+        if value != item["name"]:
+            self.note("swapped", name=item["name"], value=value)
+        return value
 
     async def do_give(self, item: Item) -> Any:
         return item["value"]

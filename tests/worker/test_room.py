@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from flowfabric import App, BudgetExhausted, Client, Context, SyncContext
@@ -171,3 +173,43 @@ async def test_a_run_that_waits_for_a_reservation_tries_again_after_an_hour(ff) 
     assert paid == ["start"]
     await ff.advance(minutes=10)
     assert await run.state == "completed"
+
+
+@app.task(budget="tokens")
+async def reserves_in_branches(ctx: Context, amounts: list[int]) -> list[str]:
+    async def branch(tokens: int) -> str:
+        async with ctx.reserve(tokens=tokens):
+            return await ctx.step(ctx.unique_name("draft"), buy, ctx, str(tokens))
+
+    drafts = await asyncio.gather(*map(branch, amounts))
+    await ctx.sleep("rest", 1)
+    return drafts
+
+
+@pytest.mark.parametrize("how", ["wait", "ask"])
+@pytest.mark.parametrize("amounts", [[40, 10], [10, 40], [40, 41, 10], [40, 10, 41, 11]])
+async def test_a_branch_that_waited_for_room_keeps_its_place(ff, how, amounts) -> None:
+    run = await begin(ff, reserves_in_branches, 30, how, amounts=amounts)
+    await Client(ff.backend).budgets.set("tokens", {"tokens": 500}, on_hard_limit=how)
+    if how == "ask":
+        await run.approve(by="ada")
+    assert await run.result() == [str(each) for each in amounts]
+    assert sorted(paid) == sorted(map(str, amounts))
+
+
+@app.task(budget="tokens")
+async def buys(ctx: Context, name: str) -> str:
+    return await ctx.step("buy", buy, ctx, name)
+
+
+@app.task(budget="tokens")
+async def calls_in_a_block(ctx: Context) -> str:
+    async with ctx.reserve(tokens=10):
+        return await ctx.call(buys, name="draft")
+
+
+@pytest.mark.parametrize("how", ["fail", "wait", "ask"])
+async def test_a_finished_call_needs_no_reservation(ff, how) -> None:
+    run = await begin(ff, calls_in_a_block, 15, how)
+    await ff.advance(seconds=30)
+    assert (await run.state, paid) == ("completed", ["draft"])

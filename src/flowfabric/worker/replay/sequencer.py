@@ -191,10 +191,18 @@ class Sequencer:
             turn = NEW if entry is None else (0, entry.turn[1] - 1, sys.maxsize)
             await self._enqueue(turn, 0, "", is_own=False, is_call=False)
 
+    def skip(self, name: str) -> None:
+        """Expect no request for an entry that is no event."""
+        self._expected.pop(name, None)
+
     @property
     def is_behind(self) -> bool:
-        """Whether an earlier start got further than this one is."""
-        return any(isinstance(name, str) and not is_budget_question(name) for name in self._expected)
+        """Whether an earlier start got further than this one is: to a stored step, or to a call."""
+        if any(isinstance(name, str) and not is_budget_question(name) for name in self._expected):
+            return True
+        kept, was_requested = self._journal.kept, self._steps.was_requested
+        keys = reversed([*kept.waitpoints]) if kept is not None and self._has_arrivals else ()
+        return any((name := called_by(key)) and not was_requested(name) for key in keys)
 
     def overtaken_by(self, name: str) -> str | None:
         """Return the later stored event that a concurrent handler got while it had not requested this one."""
