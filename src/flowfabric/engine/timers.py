@@ -109,7 +109,7 @@ class FailureTracker:
             self._failures.clear()
 
     @property
-    def skipped(self) -> int:
+    def skip_count(self) -> int:
         """How many entries are left alone for now."""
         return len(self._skip_until)
 
@@ -178,7 +178,7 @@ async def serve_due(
     started = perf_counter()
     serving: UnderWay = under_way if under_way is not None else {}
     try:
-        batch = await backend.timers.read_due(limit + tracker.skipped + len(serving))
+        batch = await backend.timers.read_due(limit + tracker.skip_count + len(serving))
     except (Unavailable, ResourceExhausted):
         outages.begin()
         raise

@@ -101,15 +101,15 @@ class Task(_State):
     result: dict[str, Any] | None = None
 
 
-class Done(Result):
-    """It is noted."""
+class Acknowledgement(Result):
+    """The empty reply to an update or a cancel."""
 
     result_type: Literal["complete"] = "complete"
 
 
 GET: Final = Method("tasks/get", TaskParams, Task, name_param="taskId")
-UPDATE: Final = Method("tasks/update", Answers, Done, name_param="taskId")
-CANCEL: Final = Method("tasks/cancel", TaskParams, Done, name_param="taskId")
+UPDATE: Final = Method("tasks/update", Answers, Acknowledgement, name_param="taskId")
+CANCEL: Final = Method("tasks/cancel", TaskParams, Acknowledgement, name_param="taskId")
 
 
 class Runs(Extension):
@@ -187,7 +187,7 @@ class Runs(Extension):
     async def _get(self, ctx: Context, params: TaskParams) -> Task:
         return await self._state(self._run(ctx, params), ctx)
 
-    async def _update(self, ctx: Context, params: Answers) -> Done:
+    async def _update(self, ctx: Context, params: Answers) -> Acknowledgement:
         seen = await self._read_snapshot(self._run(ctx, params))
         asked = (
             await self._questions.of(seen.execution_id, seen.tags, only_awaited=False)
@@ -201,14 +201,14 @@ class Runs(Extension):
                     await self._questions.answer(question, answer.get("action"))
                 except Forbidden as error:
                     raise MCPError(code=INTERNAL_ERROR, message=error.message) from error
-        return Done()
+        return Acknowledgement()
 
-    async def _cancel(self, ctx: Context, params: TaskParams) -> Done:
+    async def _cancel(self, ctx: Context, params: TaskParams) -> Acknowledgement:
         run = self._run(ctx, params)
         await self._read_snapshot(run)
         with suppress(ExecutionNotActive):  # it has ended
             await run.cancel("the client cancelled it")
-        return Done()
+        return Acknowledgement()
 
     def _run(self, ctx: Context, params: TaskParams) -> Run[Any]:
         """Return the run that a client names. Raises `MCPError` for one that does not know tasks."""

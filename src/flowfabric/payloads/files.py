@@ -152,7 +152,7 @@ def json_of(reference: Reference) -> bytes:
     return msgspec.json.encode(File(Handle(reference=reference).proven()))
 
 
-def described(data: bytes) -> bytes:
+def describe_files(data: bytes) -> bytes:
     """Return JSON with a description in the place of each file. That is the same in every process and run."""
 
     def describe(handle: Handle) -> bytes:

@@ -173,7 +173,7 @@ def delay(loaded: Loaded, command: ExecutionDelay, now_ms: int) -> Decision[Exec
 @decides("execution.wait_children", wants=lambda _: (RELATIONS_KEY,))
 def wait_children(loaded: Loaded, command: ExecutionWaitChildren, now_ms: int) -> Decision[ExecutionPaused]:
     """Give the lease back until all that it has called has ended."""
-    has_live = decode(loaded.documents.get(RELATIONS_KEY)).awaited > 0
+    has_live = decode(loaded.documents.get(RELATIONS_KEY)).children_to_await > 0
     return _pause(
         loaded,
         command,

@@ -16,7 +16,7 @@ from flowfabric.contract.people import person_key
 from flowfabric.contract.signal import SignalInfo
 from flowfabric.contract.states import FailureClass
 from flowfabric.contract.step import StepInfo
-from flowfabric.payloads.files import described, has_files, with_files
+from flowfabric.payloads.files import describe_files, has_files, with_files
 from flowfabric.worker.errors import HandlerError, PermanentError
 from flowfabric.worker.set_order import encode_in_order
 
@@ -158,7 +158,7 @@ def encode_about(name: str, about: object) -> Payload | None:
     if isinstance(about, bytes | bytearray):
         return Payload(bytes(about), BINARY_CONTENT_TYPE)
     try:
-        return Payload(described(encode_in_order(about, by_value=True)), JSON_CONTENT_TYPE)
+        return Payload(describe_files(encode_in_order(about, by_value=True)), JSON_CONTENT_TYPE)
     except ValueError as error:
         raise PermanentError(
             f"what {name!r} is about cannot be shown: {error}", category="step_encode_error"

@@ -15,7 +15,7 @@ from flowfabric.contract.flow_graph import FlowMember, call_id, member_id, namin
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.transient import suppress_refusal
-from flowfabric.payloads.files import described
+from flowfabric.payloads.files import describe_files
 from flowfabric.worker.changed_steps import is_stored, known_name
 from flowfabric.worker.step_records import name_first_arguments
 from flowfabric.worker.steps import Steps, instantly
@@ -101,7 +101,9 @@ def compare_arguments(before: Payload, member: FlowMember) -> str:
     if now == before:
         return ""
     is_json = now.content_type == before.content_type == JSON_CONTENT_TYPE
-    left, right = (msgspec.json.decode(described(each.data)) if is_json else None for each in (before, now))
+    left, right = (
+        msgspec.json.decode(describe_files(each.data)) if is_json else None for each in (before, now)
+    )
     if not isinstance(left, dict) or not isinstance(right, dict):
         return "another `input`"
     passed = {each.into.split("/")[1] for each in member.after if each.into.startswith("/")}

@@ -21,7 +21,7 @@ from flowfabric.worker.models import as_model
 _NO_HINTS: Final[Mapping[str, Any]] = {}
 
 
-class _Hidden(str):
+class _PrivateLoss(str):
     """The loss of a field that its model keeps out of JSON."""
 
     __slots__ = ()
@@ -30,7 +30,7 @@ class _Hidden(str):
 def find_change(value: Any, arrived: Any, annotation: Any) -> str | None:
     """Do `find_loss` for a result. Excluded and private fields are no part of one."""
     loss = None if annotation is Any else find_loss(value, arrived, annotation, "result")
-    return None if isinstance(loss, _Hidden) else loss
+    return None if isinstance(loss, _PrivateLoss) else loss
 
 
 def find_loss(given: Any, arrived: Any, annotation: Any, where: str) -> str | None:
@@ -70,7 +70,7 @@ def _find_in_fields(given: Any, fields: Mapping[str, Any], arrived: Any, where: 
         if loss is not None:
             model = as_model(type(given))
             if model is not None and name in model.model_fields and model.model_fields[name].exclude:
-                return _Hidden(
+                return _PrivateLoss(
                     f"`{where}.{name}` is excluded from the JSON of {_name(given)}: pass it as another argument"
                 )
             return loss
@@ -84,7 +84,9 @@ def _find_in_private(given: Any, arrived: Any, where: str) -> str | None:
         value, found = getattr(given, name, None), getattr(arrived, name, None)
         was_made = private.default_factory is not None or not _are_equal(found, private.get_default())
         if not was_made and not _are_equal(value, found):
-            return _Hidden(f"`{where}.{name}` is private, and would arrive with its default: make it a field")
+            return _PrivateLoss(
+                f"`{where}.{name}` is private, and would arrive with its default: make it a field"
+            )
     return None
 
 

@@ -148,7 +148,7 @@ class Slots:
         self.wake()
 
     @property
-    def blocked(self) -> tuple[str, ...]:
+    def blocked_kinds(self) -> tuple[str, ...]:
         """The kinds of which stuck handlers leave no room for any more; `*` for all."""
         if self.stuck >= 2 * self.size:
             return ("*",)
@@ -157,7 +157,7 @@ class Slots:
     @property
     def is_worn_out(self) -> bool:
         """Say whether as many handlers are stuck as there are slots, or as a kind may have."""
-        return self.stuck >= self.size or bool(self.blocked)
+        return self.stuck >= self.size or bool(self.blocked_kinds)
 
     def close(self) -> None:
         """Note that an attempt's report is done."""

@@ -91,14 +91,14 @@ async def test_a_route_that_was_long_in_coming_is_not_missed(place: str) -> None
         early = await create(backend, kind=Kind("early"))
         catalog = Catalog(store)
         await catalog.ensure()
-        known = catalog.known
+        known = catalog.revision
         assert await described(catalog, claiming("default")) == {("default", "early", ())}
         await transaction.commit()
         await late.close()
         newest = await store.calls.value("SELECT max(revision) FROM ff.route")
         assert newest > known
         await catalog.refresh()
-        assert catalog.known == newest
+        assert catalog.revision == newest
         assert await described(catalog, claiming("default")) == {
             ("default", "early", ()),
             ("default", "late", ()),

@@ -406,7 +406,7 @@ async def test_a_rival_that_is_under_way_holds_only_what_it_takes(
         " ARRAY[30000], ARRAY[NULL]::uuid[], ARRAY[2])"
     )
     text = f"{{{','.join(map(str, routes))}}}"
-    async with held(one, rival, text, one._catalog.known):
+    async with held(one, rival, text, one._catalog.revision):
         leases = await claim(other, max_tasks=len(created), lanes=lanes)
         assert [lease.execution_id for lease in leases] == created[2:]
 

@@ -46,7 +46,7 @@ async def test_a_claim_whose_id_is_in_use_waits_for_the_other(pair: list[Postgre
         "SELECT count(*) FROM ff.lease_claim(ARRAY['default'], ARRAY[$1], ARRAY[$2::integer], ARRAY['w'], ARRAY['w'],"
         " ARRAY[30000], ARRAY[$3::uuid], ARRAY[1])"
     )
-    async with held(one, rival, f"{{{route}}}", one._catalog.known, known):
+    async with held(one, rival, f"{{{route}}}", one._catalog.revision, known):
         task = asyncio.create_task(claim(other, claim_id=known))
         done, _ = await asyncio.wait([task], timeout=0.3)
         assert not done

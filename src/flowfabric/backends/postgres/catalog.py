@@ -60,7 +60,7 @@ class Catalog:
     # Looking up ---------------------------------------------------------------------------------------------------
 
     @property
-    def known(self) -> int:
+    def revision(self) -> int:
         """The largest revision of a route that is known; every smaller one is known too."""
         return self._known
 

@@ -113,7 +113,7 @@ class Claims:
             (
                 command.namespace,
                 _as_text(routes),
-                self._catalog.known,
+                self._catalog.revision,
                 command.worker_id,
                 command.worker_instance,
                 command.lease_ttl_ms,
