@@ -14,6 +14,7 @@ from flowfabric.contract.relations import UNDOES_TAG
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.versions import version_of
 from flowfabric.contract.worker import WorkerList
+from flowfabric.engine.timers import FAILURES_BEFORE_SKIP
 from flowfabric.rules.version import RECOVERY_MS
 from tests.simulator.history import History
 from tests.simulator.loop import now, pause
@@ -32,6 +33,12 @@ def _is_excused(since: float) -> bool:
     return history.had(*CLOCK_FAULTS) or history.had(*DELAYING_FAULTS, since=since - RECOVERY_S)
 
 
+def _is_set_aside(due: Any) -> bool:
+    """Whether a timer has failed so often that its server skips it for some rounds."""
+    failed = f"event='timer_failed' kind={due.kind.value!r} execution_id={due.execution_id!r}"
+    return sum(failed in line for line in History.current.warnings) >= FAILURES_BEFORE_SKIP
+
+
 def watch_timers(backend: Any, store: Any) -> None:
     """Look at each timer as a server finds it due."""
     read_due = backend.timers.read_due
@@ -40,7 +47,7 @@ def watch_timers(backend: Any, store: Any) -> None:
         batch = await read_due(limit)
         for due in batch.due:
             late_s = min((batch.now_ms - due.due_at_ms) / 1_000, now() - store.backdated_at)
-            if late_s > LATE_S and not _is_excused(now() - late_s):
+            if late_s > LATE_S and not _is_excused(now() - late_s) and not _is_set_aside(due):
                 History.current.violate(f"a timer is late: {due.kind.value}", f"{late_s} s", due.execution_id)
         return batch
 
