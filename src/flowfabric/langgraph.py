@@ -11,14 +11,14 @@ import base64
 import functools
 import inspect
 import sys
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from enum import Enum
 from typing import Any, Final, TypeVar, cast
 
 import msgspec
-from langchain_core.messages import AIMessage
+from langchain_core.messages import AIMessage, BaseMessage
 from langchain_core.runnables import Runnable, RunnableConfig, RunnableLambda
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.config import get_config
@@ -27,9 +27,11 @@ from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
 from flowfabric.contract.errors import Misuse
-from flowfabric.worker.attempt import CURRENT
+from flowfabric.worker.attempt import CURRENT, Attempt
 from flowfabric.worker.context import Context, SyncContext, current_context
 from flowfabric.worker.errors import PermanentError
+from flowfabric.worker.input_digests import digest_input
+from flowfabric.worker.replay.by_input import end_name, take_name
 from flowfabric.worker.step_records import StepFailed
 
 NodeT = TypeVar("NodeT", bound=Callable[..., Any] | Runnable[Any, Any])
@@ -84,11 +86,13 @@ def _async_node(node: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[
         async def keep() -> Any:
             return _encode_result(await node(*args, **kwargs))
 
-        name = ctx.unique_name(_place(node))
+        name = await _take_name(node, args)
         try:
             return _decode_result(name, await ctx.step(name, keep))
         except StepFailed as failed:
             failed.reraise()
+        finally:
+            end_name(name)
 
     return run
 
@@ -101,13 +105,33 @@ def _plain_node(node: Callable[..., Any]) -> Callable[..., Any]:
             return node(*args, **kwargs)
         if not isinstance(ctx, SyncContext):
             raise Misuse("an async task awaits its graph: await graph.ainvoke(...)")
-        name = ctx.unique_name(_place(node))
+        name = _attempt().block_on(_take_name(node, args))
         try:
             return _decode_result(name, ctx.step(name, lambda: _encode_result(node(*args, **kwargs))))
         except StepFailed as failed:
             failed.reraise()
+        finally:
+            end_name(name)
 
     return run
+
+
+def _attempt() -> Attempt:
+    run = CURRENT.get()
+    assert run is not None, "the node runs in a task"
+    return run
+
+
+def _take_name(node: Callable[..., Any], args: tuple[Any, ...]) -> Coroutine[Any, Any, str]:
+    """Name a node's step. Its input tells apart the copies of a graph that run side by side."""
+    return take_name(_place(node), digest_input(args[:1], _without_id), warns_of_twins=True)
+
+
+def _without_id(value: Any) -> Any:
+    """LangGraph draws new ids for messages at each start."""
+    if not isinstance(value, BaseMessage):
+        return value
+    return [getattr(value, field, None) for field in ("type", "content", "tool_calls")]
 
 
 def _place(node: Callable[..., Any]) -> str:
@@ -165,9 +189,7 @@ def _decode_result(name: str, value: Any) -> Any:
     """Make again what a node has returned."""
     if not (isinstance(value, dict) and MARK in value):
         return cast("Any", value)
-    run = CURRENT.get()
-    assert run is not None, "the node is a step"
-    with run.fatal_errors():  # else the graph's own retries would run the node again
+    with _attempt().fatal_errors():  # else the graph's own retries would run the node again
         return _load(name, msgspec.convert(value, _NodeResult))
 
 

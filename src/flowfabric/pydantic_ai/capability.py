@@ -35,7 +35,9 @@ from flowfabric.pydantic_ai.units import Schemas, Units, events, handler_here
 from flowfabric.worker.answers import SignalTimeout, Signers
 from flowfabric.worker.context import Context, SyncContext, current_context
 from flowfabric.worker.errors import Paused, PermanentError
+from flowfabric.worker.input_digests import digest_input
 from flowfabric.worker.raised import failure_behind, mark
+from flowfabric.worker.replay.by_input import end_name, take_name
 
 FRAME_TYPE: Final = "agent"
 _TRUE_OF_US: Final = frozenset({"_records_unit_failures", "_suspends_by_ending_run"})
@@ -114,6 +116,18 @@ class FlowFabricDurability(BaseDurabilityCapability[AgentDepsT]):
         ctx = handler_here()
         return None if ctx is None else f"{ctx.execution_id} {ctx.unique_name(self.name)}"
 
+    async def _get_default_run_id_for_inputs(self, get_inputs: Callable[[], Any]) -> str | None:
+        """Find that number by the run's inputs. This hook is private there: without it, the order counts."""
+        ctx = handler_here()
+        if ctx is None or type(self).get_default_run_id is not FlowFabricDurability[Any].get_default_run_id:
+            return self.get_default_run_id()
+        inputs = get_inputs()
+        history = [
+            getattr(part, "content", None) for each in inputs.get("messages", ()) for part in each.parts
+        ]
+        digest = f"{digest_input((inputs.get('prompt'), history))} {digest_input(inputs.get('deps'))}"
+        return f"{ctx.execution_id} {await take_name(self.name, digest)}"
+
     def get_default_conversation_id(self, run_id: str) -> str | None:
         """Derive it from the run's id."""
         return None if handler_here() is None else conversation_id_from_run_id(run_id)
@@ -149,6 +163,8 @@ class FlowFabricDurability(BaseDurabilityCapability[AgentDepsT]):
                 final.__cause__ = failure_behind(error)
                 mark(error, final)
             raise
+        finally:
+            end_name((ctx.run_id or "").partition(" ")[2])
 
     async def wrap_model_request(
         self,

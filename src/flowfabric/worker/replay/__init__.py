@@ -20,7 +20,7 @@ The rule:
 `sequencer` carries out 1 to 4, and `failures` 5. `timers` and `interception` make events of asyncio's timers.
 `late_cancels` lets a stored result arrive before a cancel. `open_waits` suspends a handler that runs no step, and
 `outside_steps` warns of other work that this cuts off. `first` is `ctx.first`. `frames` keeps a stream from
-repeating itself.
+repeating itself. `by_input` names the steps of frameworks that begin them in any order.
 
 One private attribute of asyncio is read, in `failures.is_retrieved`. `timers.site_of` reads frames, because released
 journals name timers after the function that set them. `tests/worker/test_asyncio_internals.py` names the versions of

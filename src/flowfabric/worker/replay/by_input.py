@@ -1,0 +1,134 @@
+"""Numbered names for steps that a framework begins in any order, as those of graphs or agents side by side.
+
+A note beside each name has a digest of its step's input. A later start gives the name to the step with that input.
+Where inputs do not tell steps apart, their order counts, with a warning if any of them have run at the same time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from typing import Final
+
+import msgspec
+
+from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
+from flowfabric.contract.step import INPUT, StepDone, short_name
+from flowfabric.deadlines import drop_error, within
+from flowfabric.worker.attempt import CURRENT, Attempt
+from flowfabric.worker.changed_steps import unique_name
+from flowfabric.worker.journal import StoredJournal
+from flowfabric.worker.replay.sequencer import PATIENCE_MAX_S
+from flowfabric.worker.steps import steps_of
+from flowfabric.worker.task_output import TaskLog
+
+NOTES_MAX: Final = 1_000
+"""They share the room of the run's steps."""
+
+
+class _Note(msgspec.Struct, frozen=True, array_like=True):
+    place: str
+    """The name without its number."""
+    name: str
+    digest: str
+    is_concurrent: bool
+    """Another step of its place was under way."""
+
+
+class NamesByInput:
+    """The names of one start of a handler. Belongs to the worker's event loop."""
+
+    def __init__(self, run: Attempt, kept: StoredJournal) -> None:
+        self._steps: Final = steps_of(run)
+        self._kept: Final = kept
+        self._free: Final[defaultdict[str, dict[str, str]]] = defaultdict(dict)
+        """By place: the digests of the noted names that this start has not given out, oldest first."""
+        self._variants: Final[defaultdict[tuple[str, str], set[str]]] = defaultdict(set)
+        """The noted digests, by their place and their first word."""
+        self.under_way: Final[dict[str, tuple[str, str]]] = {}
+        """Places and digests, by name."""
+        self._taken: Final = asyncio.Event()
+        self._in_order: Final = asyncio.Lock()
+        self._notes: int = len(kept.inputs)
+        self._is_concurrent: bool = False
+        self._has_warned: bool = False
+        self._is_patient: bool = True
+        for entry in kept.inputs:
+            note = msgspec.json.decode(entry.payload.data, type=_Note)
+            self._free[note.place][note.name] = note.digest
+            self._variants[note.place, note.digest.partition(" ")[0]].add(note.digest)
+            self._is_concurrent |= note.is_concurrent
+
+    async def take(self, place: str, digest: str, *, warns_of_twins: bool) -> str:
+        """Take the name that an earlier start gave this input, or else the next free one."""
+        free, variants = self._free[place], self._variants[place, digest.partition(" ")[0]]
+        fitting = variants if len(variants) == 1 else {digest}
+        known = next((name for name in free if free[name] in fitting), None)
+        if known is None and free and self._is_concurrent and self._is_patient:
+            await self._wait_for_owners(place)
+        name = unique_name(self._steps, known or place)
+        if free.pop(name, None) is None and name not in self._kept.steps:
+            self._note(place, name, digest, warns_of_twins=warns_of_twins)
+        self.under_way[name] = place, digest
+        self._taken.set()
+        return name
+
+    async def _wait_for_owners(self, place: str) -> None:
+        """Let the steps that have names of this place take them first."""
+        self._steps.running += 1  # else a wait beside this would suspend the run
+        try:
+            with self._steps.sequencer.hold():
+                async with self._in_order:
+                    while self._free[place] and self._is_patient:
+                        self._taken.clear()
+                        async with within(PATIENCE_MAX_S):
+                            await self._taken.wait()
+        except TimeoutError:
+            self._is_patient = False
+            self._warn(f"{place!r} has another input than before: have a step return times and random values")
+        finally:
+            self._steps.drop("")
+
+    def _note(self, place: str, name: str, digest: str, *, warns_of_twins: bool) -> None:
+        """Queue the note of a new name. It is stored before its step's result."""
+        others = [other for at, other in self.under_way.copy().values() if at == place]
+        if warns_of_twins and digest in others:
+            self._warn(
+                f"{place!r} runs twice at once with the same input: give each copy a number in its input"
+            )
+        self._notes += 1
+        if self._notes <= NOTES_MAX:
+            payload = Payload(
+                msgspec.json.encode(_Note(place, name, digest, bool(others))), JSON_CONTENT_TYPE
+            )
+            entry = StepDone(name=INPUT + short_name(name), payload=payload)
+            self._steps.sequencer.store(entry, is_event=False).add_done_callback(drop_error)
+        elif others:
+            self._warn(
+                f"only {NOTES_MAX} inputs of a run are noted: use ctx.map for more copies of {place!r}"
+            )
+
+    def _warn(self, problem: str) -> None:
+        if not self._has_warned and not self._steps.run.is_past:
+            self._has_warned = True
+            TaskLog(self._steps.run).warning(f"{problem}. Else copies may swap their results on a replay")
+
+
+async def take_name(place: str, digest: str, *, warns_of_twins: bool = False) -> str:
+    """Name work of the current attempt by its place and its input; `end_name` follows.
+
+    A second word of the digest counts only where it has told inputs with the same first one apart.
+    """
+    run = CURRENT.get()
+    assert run is not None, "the caller runs in a task"
+    await run.admit(begins=True)
+    StepDone(name=place).check()
+    kept = await steps_of(run).sequencer.load()
+    run.names_by_input = run.names_by_input or NamesByInput(run, kept)
+    return await run.names_by_input.take(place, digest, warns_of_twins=warns_of_twins)
+
+
+def end_name(name: str) -> None:
+    """Note that the work of a name has ended, in any thread."""
+    if (run := CURRENT.get()) is not None and run.names_by_input is not None:
+        run.names_by_input.under_way.pop(name, None)

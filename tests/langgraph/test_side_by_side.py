@@ -1,0 +1,134 @@
+"""Copies of one graph run side by side, and reach its nodes in another order at each start."""
+
+from __future__ import annotations
+
+import asyncio
+import operator
+import threading
+from collections import Counter
+from typing import Annotated, Any, TypedDict
+
+import pytest
+from langgraph.graph import START, StateGraph, add_messages
+from langgraph.types import Send
+
+from flowfabric import App, Client, Context, SyncContext, current_context
+from flowfabric.langgraph import once
+
+app = App("copies")
+paid: Counter[str] = Counter()
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    paid.clear()
+    return app
+
+
+class Drafts(TypedDict):
+    drafts: Annotated[list[str], operator.add]
+
+
+class Topic(Drafts):
+    messages: Annotated[list[Any], add_messages]
+    """They get new ids at each start."""
+    noise: int
+
+
+def topic_of(state: Topic) -> str:
+    return state["messages"][0].content
+
+
+def writer(topics: str, fails: str = "") -> Any:
+    """Return a graph whose copies get to `draft` one after the other, backwards at each second start."""
+    start = current_context().fencing_token
+    order = topics if start % 2 else topics[::-1]
+    passed = {each: threading.Event() for each in topics}
+
+    def look_up(state: Topic) -> None:
+        for each in order[: order.index(topic_of(state))]:
+            assert passed[each].wait(10)
+
+    def draft(state: Topic) -> Drafts:
+        passed[topic_of(state)].set()
+        if topic_of(state) in fails and start == 1:
+            raise ConnectionError
+        paid[topic_of(state)] += 1
+        return {"drafts": [f"on {topic_of(state)}"]}
+
+    graph = StateGraph(Topic, output_schema=Drafts)
+    graph.add_sequence([look_up, once(draft), ("leave", lambda state: passed[topic_of(state)].set())])
+    return graph.add_edge(START, "look_up").compile()
+
+
+def fan_out(inner: Any, topics: str) -> Any:
+    graph = StateGraph(Drafts).add_node("write", inner)
+    return graph.add_conditional_edges(
+        START, lambda _: [Send("write", {"messages": each}) for each in topics]
+    ).compile()
+
+
+@app.task(retries=1)
+async def sends(ctx: Context, fails: str) -> list[str]:
+    found = await fan_out(writer("abc", fails), "abc").ainvoke({})
+    await ctx.sleep("rest", 1)
+    return found["drafts"]
+
+
+@app.task(retries=1)
+def sends_plainly(ctx: SyncContext, fails: str) -> list[str]:
+    found = fan_out(writer("abc", fails), "abc").invoke({})
+    ctx.sleep("rest", 1)
+    return found["drafts"]
+
+
+@app.task(retries=1)
+async def batches(ctx: Context, fails: str) -> list[str]:
+    found = await writer("abc", fails).abatch([{"messages": each} for each in "abc"])
+    await ctx.sleep("rest", 1)
+    return [each["drafts"][0] for each in found]
+
+
+@pytest.mark.parametrize("fails", ["", "c"])
+@pytest.mark.parametrize("task", [sends, sends_plainly, batches])
+def test_each_copy_gets_its_own_results(ff, task, fails) -> None:
+    run = ff.submit(task, fails=fails)
+    assert run.result() == ["on a", "on b", "on c"]
+    assert len(run.steps()) == 4
+    assert paid == Counter("abc")
+
+
+async def draft(state: Topic) -> Drafts:
+    paid[topic_of(state)] += 1
+    return {"drafts": [f"on {topic_of(state)}"]}
+
+
+drafter = StateGraph(Topic).add_node(once(draft)).add_edge(START, "draft").compile()
+
+
+@app.task
+async def invokes(ctx: Context, starts: list[str], is_noisy: bool = False, at_once: bool = True) -> list[str]:
+    noise, topics = ctx.fencing_token * is_noisy, starts[ctx.is_resumed]
+    calls = [drafter.ainvoke({"messages": each, "noise": noise}) for each in topics]
+    found = await asyncio.gather(*calls) if at_once else [await each for each in calls]
+    await ctx.sleep("rest", 1)
+    return [each["drafts"][0] for each in found]
+
+
+@pytest.mark.parametrize(
+    ("starts", "options", "warning"),
+    [
+        (["ab", "cba"], {}, ""),
+        (["aba", "aba"], {"at_once": False}, ""),
+        (["ab", "ab"], {"is_noisy": True, "at_once": False}, ""),
+        (["ab", "ab"], {"is_noisy": True}, "has another input"),
+        (["aa", "aa"], {}, "with the same input"),
+    ],
+)
+async def test_where_inputs_do_not_tell_copies_apart(ff, starts, options, warning) -> None:
+    """Their order counts, with a warning if they run side by side. A new copy takes no result of the others."""
+    run = await ff.submit(invokes, starts=starts, **options)
+    assert await run.result() == [f"on {each}" for each in starts[1]]
+    assert paid == Counter(starts[1])
+    lines = Client(ff.backend).run(run.id).log()
+    assert [warning in line.text async for line in lines] == [True] * bool(warning)

@@ -1,0 +1,60 @@
+"""One agent runs in several branches, which get to it in another order after a wait."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from pydantic_ai import Agent
+from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart
+from pydantic_ai.models.function import FunctionModel
+
+from flowfabric import App, Client, Context
+from flowfabric.pydantic_ai import FlowFabricDurability
+
+app = App("copies")
+paid: list[str] = []
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    paid.clear()
+    return app
+
+
+async def answer(messages, info) -> ModelResponse:
+    paid.append(topic := info.instructions or messages[0].parts[0].content)
+    return ModelResponse(parts=[TextPart(f"on {topic}")])
+
+
+writer = Agent(FunctionModel(answer), name="writer", capabilities=[FlowFabricDurability()])
+
+
+@writer.instructions
+async def instruct(run) -> str:
+    return (run.deps or {}).get("topic", "")
+
+
+WAYS = {
+    "prompt": lambda topic, _: writer.run(topic),
+    "history": lambda topic, _: writer.run("go on", message_history=[ModelRequest.user_text_prompt(topic)]),
+    "deps": lambda topic, _: writer.run("write", deps={"topic": topic, "client": object()}),
+    "prompt, with changing deps": lambda topic, start: writer.run(topic, deps={"start": start}),
+}
+
+
+@app.task
+async def writes(ctx: Context, way: str, topics: str) -> dict[str, str]:
+    order = topics[::-1] if ctx.is_resumed else topics
+    found = await asyncio.gather(*(WAYS[way](topic, ctx.fencing_token) for topic in order))
+    await ctx.sleep("rest", 1)
+    return {topic: each.output for topic, each in zip(order, found, strict=True)}
+
+
+@pytest.mark.parametrize("topics", ["abc", "aab"])
+@pytest.mark.parametrize("way", WAYS)
+async def test_each_run_gets_its_own_answers(ff, way, topics) -> None:
+    run = await ff.submit(writes, way=way, topics=topics)
+    assert await run.result() == {topic: f"on {topic}" for topic in topics}
+    assert sorted(paid) == [*topics]
+    assert not [line async for line in Client(ff.backend).run(run.id).log()]
