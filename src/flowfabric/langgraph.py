@@ -13,7 +13,7 @@ import inspect
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
-from dataclasses import fields, is_dataclass
+from dataclasses import fields, is_dataclass, replace
 from enum import Enum
 from typing import Any, Final, TypeVar, cast
 
@@ -22,7 +22,8 @@ from langchain_core.messages import AIMessage, BaseMessage
 from langchain_core.runnables import Runnable, RunnableConfig, RunnableLambda
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.config import get_config
-from langgraph.types import Send
+from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
+from langgraph.types import Command, Send
 from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
@@ -50,6 +51,8 @@ class _NodeResult(msgspec.Struct, omit_defaults=True):
     """As LangGraph's serializer has it: how, and the data in base64."""
     types: list[tuple[str, str]]
     """The application's types in it, by module and name."""
+    inputs: list[str | None] = []
+    """The ids of the input's messages, if it refers to any. LangGraph draws new ones at each start."""
     shown: Any = None
     model: str = ""
     usage: dict[str, int] = {}
@@ -84,11 +87,14 @@ def _async_node(node: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[
             return await node(*args, **kwargs)
 
         async def keep() -> Any:
-            return _encode_result(await node(*args, **kwargs))
+            try:
+                return _encode_result(await node(*args, **kwargs), inputs)
+            except GraphBubbleUp as signal:
+                return _encode_result(_handoff_in(signal), inputs)
 
-        name = await _take_name(node, args)
+        inputs, name = _message_ids(args[:1]), await _take_name(node, args)
         try:
-            return _decode_result(name, await ctx.step(name, keep))
+            return _decode_result(name, await ctx.step(name, keep), inputs)
         except StepFailed as failed:
             failed.reraise()
         finally:
@@ -105,15 +111,40 @@ def _plain_node(node: Callable[..., Any]) -> Callable[..., Any]:
             return node(*args, **kwargs)
         if not isinstance(ctx, SyncContext):
             raise Misuse("an async task awaits its graph: await graph.ainvoke(...)")
-        name = _attempt().block_on(_take_name(node, args))
+
+        def keep() -> Any:
+            try:
+                return _encode_result(node(*args, **kwargs), inputs)
+            except GraphBubbleUp as signal:
+                return _encode_result(_handoff_in(signal), inputs)
+
+        inputs, name = _message_ids(args[:1]), _attempt().block_on(_take_name(node, args))
         try:
-            return _decode_result(name, ctx.step(name, lambda: _encode_result(node(*args, **kwargs))))
+            return _decode_result(name, ctx.step(name, keep), inputs)
         except StepFailed as failed:
             failed.reraise()
         finally:
             end_name(name)
 
     return run
+
+
+def _handoff_in(signal: GraphBubbleUp) -> Command[Any]:
+    """Return the command that a graph inside of a node has raised for the node's own graph. Raise anything else."""
+    if isinstance(signal, GraphInterrupt):
+        raise PermanentError(
+            "a node under `once` is a step, which cannot wait: call `interrupt` in a node without `once`",
+            category=Misuse.code,
+        ) from signal
+    here = get_config().get("metadata", {}).get("langgraph_checkpoint_ns")
+    command: Any = next(iter(signal.args), None)
+    if not isinstance(signal, ParentCommand) or command.graph not in (here, Command.PARENT):
+        raise signal
+    return replace(command, graph=None) if command.graph == here else command
+
+
+def _message_ids(value: Any) -> list[str | None]:
+    return [each.id for each in _inside(value) if isinstance(each, BaseMessage)]
 
 
 def _attempt() -> Attempt:
@@ -152,7 +183,7 @@ def _place(node: Callable[..., Any]) -> str:
 # What is kept ------------------------------------------------------------------------------------------------------
 
 
-def _encode_result(value: Any) -> Any:
+def _encode_result(value: Any, inputs: list[str | None]) -> Any:
     """Return plain JSON as it is, and anything else so that it can be made again."""
     objects = tuple(_inside(value))
     types = frozenset(_name_of(type(each)) for each in objects if _holds_data(type(each)))
@@ -168,11 +199,13 @@ def _encode_result(value: Any) -> Any:
         (type(each) for each in objects if not isinstance(each, PLAIN) and type(each) not in again), None
     ):
         raise _encode_error(f"define {lost.__qualname__} in a module, as a dataclass or pydantic model")
-    answers = [each for each in objects if isinstance(each, AIMessage)]
+    earlier = set(inputs) - {None}
+    answers = [each for each in objects if isinstance(each, AIMessage) and each.id not in earlier]
     usages = [each.usage_metadata for each in answers if each.usage_metadata is not None]
     return _NodeResult(
         langgraph=(how, base64.b64encode(data).decode()),
         types=sorted(types),
+        inputs=[] if earlier.isdisjoint(_message_ids(value)) else inputs,
         shown=_readable_form(value),
         model=next((str(name) for each in answers if (name := each.response_metadata.get("model_name"))), ""),
         usage={
@@ -185,12 +218,19 @@ def _encode_result(value: Any) -> Any:
     )
 
 
-def _decode_result(name: str, value: Any) -> Any:
+def _decode_result(name: str, value: Any, inputs: list[str | None]) -> Any:
     """Make again what a node has returned."""
     if not (isinstance(value, dict) and MARK in value):
         return cast("Any", value)
     with _attempt().fatal_errors():  # else the graph's own retries would run the node again
-        return _load(name, msgspec.convert(value, _NodeResult))
+        result = _load(name, found := msgspec.convert(value, _NodeResult))
+    if len(found.inputs) == len(inputs):  # else the graph has changed
+        current = set(inputs)
+        ids = {old: new for old, new in zip(found.inputs, inputs, strict=True) if old and old not in current}
+        for each in _inside(result) if ids else ():
+            if isinstance(each, BaseMessage) and each.id in ids:
+                each.id = ids[each.id]
+    return result
 
 
 def _load(name: str, found: _NodeResult) -> Any:
