@@ -23,7 +23,7 @@ from django.utils.module_loading import import_string
 from flowfabric.client.blocking import BlockingClient, connect_sync
 from flowfabric.client.enqueueing import enqueue_sync
 from flowfabric.contract.attempt import Failure
-from flowfabric.contract.errors import Refused
+from flowfabric.contract.errors import ExecutionNotFound, InvalidInput
 from flowfabric.contract.states import PublicState
 from flowfabric.django.interface import (
     BaseTaskBackend,
@@ -145,13 +145,15 @@ class Backend(BaseTaskBackend):
             return self._read_result(client, result_id)
 
     def _read_result(self, client: BlockingClient, result_id: str) -> TaskResult:
-        run = client.run(result_id)
         try:
+            run = client.run(result_id)
             seen = run.describe()
             task = import_string(seen.kind)
-            given, attempts = run.input(), run.attempts()
-        except (Refused, ImportError) as error:
+            given, attempts = run.input() or {}, run.attempts()
+        except (ExecutionNotFound, InvalidInput, ImportError) as error:
             raise TaskResultDoesNotExist(result_id) from error
+        if not isinstance(task, Task):
+            raise TaskResultDoesNotExist(result_id)
         status = _STATUS.get(seen.public_state, TaskResultStatus.READY)
         result = result_of(
             self.alias,
@@ -180,7 +182,15 @@ def is_testing() -> bool:
 def result_of(alias: str, task: Task, run_id: str, given: Mapping[str, Any], **more: Any) -> TaskResult:
     """Make a result; what is not given has not happened yet."""
     empty = {"enqueued_at": None, "started_at": None, "last_attempted_at": None, "finished_at": None}
-    fields: dict[str, Any] = {**empty, "errors": [], "worker_ids": [], **given, **more}
+    fields: dict[str, Any] = {
+        **empty,
+        "args": [],
+        "kwargs": {},
+        "errors": [],
+        "worker_ids": [],
+        **given,
+        **more,
+    }
     return TaskResult(task=task, id=run_id, backend=alias, **fields)
 
 

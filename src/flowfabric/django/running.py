@@ -21,7 +21,7 @@ from django.db import close_old_connections
 from django.utils.module_loading import module_has_submodule
 
 from flowfabric.contract.states import FailureClass
-from flowfabric.django.backend import Backend, result_of
+from flowfabric.django.backend import PRIORITY_DEFAULT, Backend, result_of
 from flowfabric.django.interface import (
     Task,
     TaskContext,
@@ -54,7 +54,13 @@ def app_of() -> App:
         for task in tuple(vars(module).values()) if module is not None else ():
             if isinstance(task, Task) and task.module_path not in app.tasks and _is_ours(task):
                 options: Any = getattr(task, "options", {})
-                make_task(_runner(task), name=task.module_path, lane=task.queue_name, **options)
+                make_task(
+                    _runner(task),
+                    name=task.module_path,
+                    lane=task.queue_name,
+                    priority=task.priority + PRIORITY_DEFAULT,
+                    **options,
+                )
     if not app.tasks:
         raise ImproperlyConfigured(
             "no installed application has a module `tasks` with a task for flowfabric.django.Backend"

@@ -3,12 +3,15 @@
 import json
 import time
 from datetime import timedelta
+from unittest.mock import patch
 
+import pytest
 from django.core.management.base import BaseCommand
 from django.db import connection, transaction
 from django.test import RequestFactory
 from django.utils import timezone
 
+from flowfabric.contract.errors import ResourceExhausted
 from flowfabric.django.interface import TaskResult, TaskResultDoesNotExist
 from shop import tasks, views
 from shop.models import Order
@@ -30,6 +33,7 @@ class Command(BaseCommand):
         self.place()
         self.roll_back()
         self.look()
+        self.look_at_others()
         self.stdout.write("all is well")
 
     def place(self) -> None:
@@ -57,3 +61,18 @@ class Command(BaseCommand):
         assert seen.return_value == [1, True, 8], seen
         later = tasks.ship.using(run_after=timezone.now() + timedelta(days=1), priority=-100).enqueue(3)
         assert tasks.ship.get_result(later.id).status == "READY"
+        assert tasks.ship.get_backend().client.run(later.id).describe().priority == 0
+
+    def look_at_others(self) -> None:
+        """Runs of schedules have results and Django's default priority. Only a missing result "does not exist"."""
+        backend = tasks.greet.get_backend()
+        run = backend.client.schedules.trigger(tasks.greet.module_path)
+        assert (ended(tasks.greet, run.id).args, run.describe().priority) == ([], 100)
+        for other in ("no id", backend.client.submit("json.dumps").id):
+            with pytest.raises(TaskResultDoesNotExist):
+                backend.get_result(other)
+        with (
+            patch.object(type(run), "describe", side_effect=ResourceExhausted),
+            pytest.raises(ResourceExhausted),
+        ):
+            backend.get_result(run.id)
