@@ -321,15 +321,26 @@ def _is_to_be_undone(
 
 
 def _has_failed_with_cause(outcome: Outcome, history: History, run: str) -> bool:
-    """Whether a run's undoing has lost too many workers, or new steps end its replay before a local function."""
+    """Whether a run's undoing has lost too many workers, or its replay ends before a local function.
+
+    New steps end it, and so does the rerun of a call whose result is not stored.
+    """
     undoings = (each for each in outcome.runs.values() if each.info.tags.get(UNDOES_TAG) == run)
     is_changed = len({note.version for note in history.notes["changes"] if note.run == run}) > 1
+    is_changed |= _has_lost_a_result(outcome, history, run)
     return any(
         each.result.category == "process_lost"
         or (is_changed and "how local undoes this is not known" in each.result.message)
         for each in undoings
         if each.state == "failed"
     )
+
+
+def _has_lost_a_result(outcome: Outcome, history: History, run: str) -> bool:
+    stores = (each for each in history.requested("step.store") if each.execution_id == run)
+    below = (each for each in outcome.runs if each != run and outcome.runs[run] in outcome.lineage(each))
+    is_read_again = any(step.name.endswith(": came") for each in stores for step in each.steps)
+    return is_read_again and any(map(outcome.was_rerun, below))
 
 
 def _is_of_newer_code(history: History, note: Any) -> bool:
