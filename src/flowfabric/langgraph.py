@@ -136,7 +136,7 @@ def _handoff_in(signal: GraphBubbleUp) -> Command[Any]:
             "a node under `once` is a step, which cannot wait: call `interrupt` in a node without `once`",
             category=Misuse.code,
         ) from signal
-    here = get_config().get("metadata", {}).get("langgraph_checkpoint_ns")
+    here = _task_path()
     command: Any = next(iter(signal.args), None)
     if not isinstance(signal, ParentCommand) or command.graph not in (here, Command.PARENT):
         raise signal
@@ -155,7 +155,7 @@ def _attempt() -> Attempt:
 
 def _take_name(node: Callable[..., Any], args: tuple[Any, ...]) -> Coroutine[Any, Any, str]:
     """Name a node's step. Its input tells apart the copies of a graph that run side by side."""
-    return take_name(_place(node), digest_input(args[:1], _without_id), warns_of_twins=True)
+    return take_name(_place(node), digest_input(args[:1], _without_id), _task_path())
 
 
 def _without_id(value: Any) -> Any:
@@ -165,16 +165,24 @@ def _without_id(value: Any) -> Any:
     return [getattr(value, field, None) for field in ("type", "content", "tool_calls")]
 
 
+def _metadata() -> dict[str, Any]:
+    try:
+        return get_config().get("metadata", {})
+    except RuntimeError:  # the node is called by itself
+        return {}
+
+
+def _task_path() -> str:
+    """Return the node and the graphs around it, each with an id that is new at each start of the task."""
+    return str(_metadata().get("langgraph_checkpoint_ns", ""))
+
+
 def _place(node: Callable[..., Any]) -> str:
     """Name where in the graph a node runs, the same at each start of the task."""
-    try:
-        metadata = get_config().get("metadata", {})
-    except RuntimeError:  # it is called by itself
-        metadata = {}
+    metadata = _metadata()
     if "langgraph_step" not in metadata:
         return getattr(node, "__name__", type(node).__name__)
-    # Each graph around it is there with an id that is new each time.
-    nodes = (part.partition(":")[0] for part in str(metadata["langgraph_checkpoint_ns"]).split("|"))
+    nodes = (part.partition(":")[0] for part in _task_path().split("|"))
     name = f"{'/'.join(nodes)} {metadata['langgraph_step']}"
     number = next((part for part in metadata["langgraph_path"] if type(part) is int), 0)
     return f"{name}.{number + 1}" if number else name  # it is one of several that `Send` has started

@@ -119,6 +119,7 @@ async def invokes(ctx: Context, starts: list[str], is_noisy: bool = False, at_on
     ("starts", "options", "warning"),
     [
         (["ab", "cba"], {}, ""),
+        (["a", "ba"], {}, ""),
         (["aba", "aba"], {"at_once": False}, ""),
         (["ab", "ab"], {"is_noisy": True, "at_once": False}, ""),
         (["ab", "ab"], {"is_noisy": True}, "has another input"),
@@ -132,3 +133,10 @@ async def test_where_inputs_do_not_tell_copies_apart(ff, starts, options, warnin
     assert paid == Counter(starts[1])
     lines = Client(ff.backend).run(run.id).log()
     assert [warning in line.text async for line in lines] == [True] * bool(warning)
+
+
+async def test_a_copy_that_comes_too_late_is_warned_of(ff) -> None:
+    run = await ff.submit(invokes, starts=["a", "ba"], at_once=False)
+    await run.result()
+    (line,) = [line async for line in Client(ff.backend).run(run.id).log()]
+    assert "has gone to another input" in line.text

@@ -71,7 +71,7 @@ class Branching:
         return [value, await busy]
 
     async def do_collect(self, item: Item) -> Any:
-        """Let all branches end, one at a time if `in_turn`, and go on whatever has failed."""
+        """Let all branches end, one at a time if `in_turn`, and go on whatever has failed, unless it `raises`."""
         if self.is_plain:
             return await self.do_gather(item)
         turn = asyncio.Semaphore(1 if item.get("in_turn") else 9)
@@ -85,7 +85,7 @@ class Branching:
         for each in found:
             if isinstance(each, Paused) and not is_cleanup:
                 History.current.violate("a pause is a result", item, self.ctx.execution_id)
-            if isinstance(each, BaseException) and not isinstance(each, StepFailed):
+            if isinstance(each, BaseException) and ("raises" in item or not isinstance(each, StepFailed)):
                 raise each
         return ["failed" if isinstance(each, StepFailed) else each for each in found]
 

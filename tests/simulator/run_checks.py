@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections import defaultdict
 from datetime import datetime
 from itertools import pairwise
@@ -82,7 +83,8 @@ def check_steps(outcome: Outcome, history: History) -> None:
     for call in history.called("step.store"):
         for step in call.command.steps if call.is_ok else ():
             if step.outcome == "done":
-                stored_at.setdefault(step_at(call.command.execution_id, step.name, call.began), call.ended)
+                name = re.sub(r": try \d+$", "", step.name)
+                stored_at.setdefault(step_at(call.command.execution_id, name, call.began), call.ended)
     for note in history.notes["begin"]:
         is_stored = any(
             stored_at.get(step_at(note.run, name, note.t), note.t) < note.t for name in note.names

@@ -164,6 +164,11 @@ def _meetings(events: list[Event]) -> list[Event]:
         elif each.get("id") == "r3" and '"finally"' in json.dumps(each):
             plan = [{"do": "except", "name": "except", "items": [failing]}]
             found.append(run | {"kind": "retried", "plan": plan})
+        elif each.get("id") == "r3" and '"collect"' in json.dumps(each):
+            retried = {"name": "step1", "seconds": 2, "failures": 1, "retries": 3, "backoff": 1}
+            items = [failing, failing | retried, {"do": "step", "name": "step2", "seconds": 8}]
+            plan = [{"do": "collect", "name": "collect", "items": items, "raises": 1}]
+            found.append(run | {"kind": "retried", "plan": plan})
     for deploy in [each for each in events if each.get("fault") == "deploy"][:1]:
         call = {"do": "call", "name": "call", "how": "call", "catch": 0, "unnamed": 1, "kinds": [*RENAMED]}
         call["plans"] = [[{"do": "sleep", "name": "sleep", "seconds": 8}]]

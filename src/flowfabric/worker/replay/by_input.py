@@ -24,6 +24,8 @@ from flowfabric.worker.task_output import TaskLog
 
 NOTES_MAX: Final = 1_000
 """They share the room of the run's steps."""
+PATIENCE_ALONE_S: Final = 0.25
+"""The wait for a name's owner where no steps have overlapped. With changing inputs, each start loses that time once."""
 
 
 class _Note(msgspec.Struct, frozen=True, array_like=True):
@@ -33,6 +35,8 @@ class _Note(msgspec.Struct, frozen=True, array_like=True):
     digest: str
     is_concurrent: bool
     """Another step of its place was under way."""
+    former_try: str = ""
+    """The name under which the same work has failed just before."""
 
 
 class NamesByInput:
@@ -47,6 +51,10 @@ class NamesByInput:
         """The noted digests, by their place and their first word."""
         self.under_way: Final[dict[str, tuple[str, str]]] = {}
         """Places and digests, by name."""
+        self._last_tries: Final[dict[tuple[str, str], str]] = {}
+        """Names, by place and work."""
+        self._given_away: Final[set[tuple[str, str]]] = set()
+        """Places and digests of the names that other inputs have taken."""
         self._taken: Final = asyncio.Event()
         self._in_order: Final = asyncio.Lock()
         self._notes: int = len(kept.inputs)
@@ -58,18 +66,28 @@ class NamesByInput:
             self._free[note.place][note.name] = note.digest
             self._variants[note.place, note.digest.partition(" ")[0]].add(note.digest)
             self._is_concurrent |= note.is_concurrent
+            if note.former_try in self._free[note.place] and note.former_try not in kept.steps:
+                # That failure is forgotten, but this try may have succeeded.
+                del self._free[note.place][note.former_try]
+                self._steps.calls.take(note.former_try)
 
-    async def take(self, place: str, digest: str, *, warns_of_twins: bool) -> str:
+    async def take(self, place: str, digest: str, work: str | None) -> str:
         """Take the name that an earlier start gave this input, or else the next free one."""
         free, variants = self._free[place], self._variants[place, digest.partition(" ")[0]]
         fitting = variants if len(variants) == 1 else {digest}
         known = next((name for name in free if free[name] in fitting), None)
-        if known is None and free and self._is_concurrent and self._is_patient:
+        if known is None and free and self._is_patient:
             await self._wait_for_owners(place)
         name = unique_name(self._steps, known or place)
+        if known is None and (place, digest) in self._given_away:
+            self._warn(f"the result of {place!r} has gone to another input: do slow work before it in steps")
+        if known is None and name in free:
+            self._given_away.add((place, free[name]))
         if free.pop(name, None) is None and name not in self._kept.steps:
-            self._note(place, name, digest, warns_of_twins=warns_of_twins)
+            self._note(place, name, digest, work)
         self.under_way[name] = place, digest
+        if work:
+            self._last_tries[place, work] = name
         self._taken.set()
         return name
 
@@ -81,26 +99,28 @@ class NamesByInput:
                 async with self._in_order:
                     while self._free[place] and self._is_patient:
                         self._taken.clear()
-                        async with within(PATIENCE_MAX_S):
+                        async with within(PATIENCE_MAX_S if self._is_concurrent else PATIENCE_ALONE_S):
                             await self._taken.wait()
         except TimeoutError:
             self._is_patient = False
-            self._warn(f"{place!r} has another input than before: have a step return times and random values")
+            if self._is_concurrent:
+                self._warn(
+                    f"{place!r} has another input than before: have a step return times and random values"
+                )
         finally:
             self._steps.drop("")
 
-    def _note(self, place: str, name: str, digest: str, *, warns_of_twins: bool) -> None:
+    def _note(self, place: str, name: str, digest: str, work: str | None) -> None:
         """Queue the note of a new name. It is stored before its step's result."""
         others = [other for at, other in self.under_way.copy().values() if at == place]
-        if warns_of_twins and digest in others:
+        if work is not None and digest in others:
             self._warn(
                 f"{place!r} runs twice at once with the same input: give each copy a number in its input"
             )
         self._notes += 1
         if self._notes <= NOTES_MAX:
-            payload = Payload(
-                msgspec.json.encode(_Note(place, name, digest, bool(others))), JSON_CONTENT_TYPE
-            )
+            note = _Note(place, name, digest, bool(others), self._last_tries.get((place, work or ""), ""))
+            payload = Payload(msgspec.json.encode(note), JSON_CONTENT_TYPE)
             entry = StepDone(name=INPUT + short_name(name), payload=payload)
             self._steps.sequencer.store(entry, is_event=False).add_done_callback(drop_error)
         elif others:
@@ -114,10 +134,11 @@ class NamesByInput:
             TaskLog(self._steps.run).warning(f"{problem}. Else copies may swap their results on a replay")
 
 
-async def take_name(place: str, digest: str, *, warns_of_twins: bool = False) -> str:
+async def take_name(place: str, digest: str, work: str | None = None) -> str:
     """Name work of the current attempt by its place and its input; `end_name` follows.
 
-    A second word of the digest counts only where it has told inputs with the same first one apart.
+    A second word of the digest counts only where it has told inputs with the same first one apart. `work` is for
+    frameworks that schedule by threads and retry by themselves: an id that the tries of one piece share, or empty.
     """
     run = CURRENT.get()
     assert run is not None, "the caller runs in a task"
@@ -125,7 +146,7 @@ async def take_name(place: str, digest: str, *, warns_of_twins: bool = False) ->
     StepDone(name=place).check()
     kept = await steps_of(run).sequencer.load()
     run.names_by_input = run.names_by_input or NamesByInput(run, kept)
-    return await run.names_by_input.take(place, digest, warns_of_twins=warns_of_twins)
+    return await run.names_by_input.take(place, digest, work)
 
 
 def end_name(name: str) -> None:

@@ -128,13 +128,16 @@ class Failures:
     async def forget(self, error: BaseException) -> None:
         """Forget the steps and waits whose failure ends the attempt, and the timers and cancels that followed.
 
-        A failure that was answered with another step or wait is a decision. It stays unless it is the error itself.
+        A failure that was answered with another step or wait is a decision. It stays unless it is the error itself, or
+        has followed it. The tries of a step that has succeeded stay in any case.
         """
         if self._saving is not None:  # else it would be stored after it was forgotten
             await asyncio.wait((self._saving,))
         names = [each.name for each in self._open] + self._sequencer.open_entries
         names += _names_behind(error, self._sequencer)
-        again = {part for name in names for part in self.together.get(name, (name,))}
+        recovered = self._journal.recovered.intersection(self.together)
+        groups = (self.together.get(name, (name,)) for name in names)
+        again = {part for group in groups if group[0] not in recovered for part in group}
         again -= {each.name for each in self._unsaved if not isinstance(each.error, TooLateAgain)}
         if again or self._cleanups:
             await self._journal.forget_failures(again, self._cleanups)
