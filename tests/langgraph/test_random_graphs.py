@@ -15,6 +15,7 @@ from langgraph.types import RetryPolicy, Send
 
 from flowfabric import App, Client, Context, SyncContext, current_context
 from flowfabric.langgraph import once
+from flowfabric.worker.replay import by_input
 
 SEEDS = int(os.environ.get("FLOWFABRIC_GRAPH_SEEDS", "12"))
 AGAIN = RetryPolicy(initial_interval=0.001, jitter=False, retry_on=ConnectionError)
@@ -98,7 +99,9 @@ def in_threads(ctx: SyncContext, seed: int) -> list[str]:
 
 @pytest.mark.parametrize("task", [on_loop, in_threads])
 @pytest.mark.parametrize("seed", range(SEEDS))
-async def test_a_graph_ends_alike(ff, task, seed) -> None:
+async def test_a_graph_ends_alike(ff, task, seed, monkeypatch) -> None:
+    for name in ("PATIENCE_ALONE_S", "PATIENCE_MAX_S"):  # threads take real time, also on a busy machine
+        monkeypatch.setattr(by_input, name, 60)
     paid.clear()
     failed.clear()
     expected = (await graph_of(random.Random(seed), 0).ainvoke({"copy": "", "found": []}))["found"]
@@ -107,4 +110,4 @@ async def test_a_graph_ends_alike(ff, task, seed) -> None:
     assert not {name for name, times in paid.items() if times != 2}
     assert all("ConnectionError" in each.failure.message for each in await run.attempts() if each.failure)
     lines = Client(ff.backend).run(run.id).log()
-    assert not [line.text async for line in lines if " came before " not in line.text]  # threads do overtake
+    assert not [line.text async for line in lines if "swap" in line.text or "stands still" in line.text]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Container, Iterable, Sequence
 from typing import Any
 
@@ -20,6 +21,8 @@ class CallNames:
     def __init__(self, requested: Container[str]) -> None:
         """`requested` has the names of all steps, waits and calls that the handler has begun."""
         self._requested: Container[str] = requested
+        self.lock: threading.Lock = threading.Lock()
+        """For threads that take names."""
         self._taken: set[str] = set()
         self.first_arguments: dict[str, str] = {}
         """By the names of calls that were given up: the digests of the arguments that they stand for."""

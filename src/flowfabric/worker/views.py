@@ -173,7 +173,9 @@ class HandlerView(View):
         It is the same at each start of the task that asks for its names in the same order. Inside of a step it
         has that step's name, as in "ask in research (2)".
         """
-        return unique_name(steps_of(self._run), name)
+        steps = steps_of(self._run)
+        with steps.calls.lock:
+            return unique_name(steps, name)
 
     def resource(self, kind: type[Value]) -> Value:
         """Return the `@app.resource` of this type, shared by all tasks of the worker.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
+from contextlib import nullcontext
 from typing import Final
 
 import msgspec
@@ -59,6 +60,7 @@ class NamesByInput:
         self._in_order: Final = asyncio.Lock()
         self._notes: int = len(kept.inputs)
         self._is_concurrent: bool = False
+        self._has_matched: bool = False
         self._has_warned: bool = False
         self._is_patient: bool = True
         for entry in kept.inputs:
@@ -76,6 +78,7 @@ class NamesByInput:
         free, variants = self._free[place], self._variants[place, digest.partition(" ")[0]]
         fitting = variants if len(variants) == 1 else {digest}
         known = next((name for name in free if free[name] in fitting), None)
+        self._has_matched |= known is not None
         if known is None and free and self._is_patient:
             await self._wait_for_owners(place)
         name = unique_name(self._steps, known or place)
@@ -95,7 +98,8 @@ class NamesByInput:
         """Let the steps that have names of this place take them first."""
         self._steps.running += 1  # else a wait beside this would suspend the run
         try:
-            with self._steps.sequencer.hold():
+            # An owner may need its turn first. But inputs that never match have no owners, and keep their turns.
+            with nullcontext() if self._has_matched else self._steps.sequencer.hold():
                 async with self._in_order:
                     while self._free[place] and self._is_patient:
                         self._taken.clear()
