@@ -165,3 +165,20 @@ async def test_the_arguments_are_those_of_the_submit(ff) -> None:
     """They are read as JSON, with defaults left out as they were."""
     run = await ff.submit(survives, number=1)
     assert await run._run.input() == {"number": 1}
+
+
+@app.task(retries=1)
+async def counts_up(number: int = 0) -> int:
+    done[f"start {number}"] += 1
+    assert done[f"start {number}"] <= 2
+    if number == 0:
+        await flowfabric.current_context().begin_anew(number=1)
+    if done["start 1"] == 1:
+        raise ConnectionError
+    return number
+
+
+def test_a_task_without_a_context_parameter_begins_anew(ff) -> None:
+    """It gets the new arguments, also in its next attempt."""
+    assert ff.submit(counts_up).result() == 1
+    assert done == {"start 0": 1, "start 1": 2}
