@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 from pydantic_ai import Agent
-from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart
+from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
 from flowfabric import App, Client, Context
@@ -58,3 +58,33 @@ async def test_each_run_gets_its_own_answers(ff, way, topics) -> None:
     assert await run.result() == {topic: f"on {topic}" for topic in topics}
     assert sorted(paid) == [*topics]
     assert not [line async for line in Client(ff.backend).run(run.id).log()]
+
+
+async def propose(messages, _) -> ModelResponse:
+    last = messages[-1].parts[0].content
+    return ModelResponse(parts=[ToolCallPart("pay", {"to": last}) if len(messages) == 1 else TextPart(last)])
+
+
+cashier = Agent(FunctionModel(propose), name="cashier", capabilities=[FlowFabricDurability()])
+
+
+@cashier.tool_plain(requires_approval=True)
+async def pay(to: str) -> str:
+    paid.append(to)
+    return "paid"
+
+
+@app.task
+async def pays(ctx: Context, turns_at: int) -> None:
+    for person in ["bob", "ada"] if ctx.fencing_token >= turns_at else ["ada", "bob"]:
+        await cashier.run(person)
+    await ctx.sleep("rest", 1)
+
+
+@pytest.mark.parametrize("turns_at", [3, 4], ids=["while one is open", "after both"])
+def test_each_call_gets_its_own_verdict(ff, turns_at) -> None:
+    run = ff.submit(pays, turns_at=turns_at)
+    run.approve(by="eve")
+    run.reject(by="eve")
+    run.result()
+    assert paid == ["ada"]

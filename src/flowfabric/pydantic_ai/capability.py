@@ -233,11 +233,16 @@ async def ask_people(
             answer = await ctx.wait_for_signal(name, about=about, signers=signers, timeout=timeout)
         except SignalTimeout:
             return ToolDenied("Nobody has approved this in time."), ""
+        finally:
+            end_name(name)
         denied = ToolDenied(answer.reason) if answer.reason else ToolDenied()
         return answer.approved or denied, ", ".join(answer.sources)
 
     calls = requests.approvals
-    names = [ctx.unique_name(f"approve {call.tool_name}") for call in calls]
+    names = [
+        await take_name(f"approve {call.tool_name}", digest_input((call.tool_call_id, call.args)))
+        for call in calls
+    ]
     answers = dict(
         zip((call.tool_call_id for call in calls), await asyncio.gather(*map(ask, names, calls)), strict=True)
     )

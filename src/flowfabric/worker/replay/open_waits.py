@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 
 CALLS: Final[set[CodeType]] = set()
 """The coroutines that only call another task."""
+FRAMEWORK_ROUNDS: Final = 200
+"""Rounds of the event loop in which an agent or graph gets from one step to the next, before a wait stops it."""
 _NO_SUCCESS: Final = (
     TerminalOutcome.FAILED,
     TerminalOutcome.CANCELLED,
@@ -132,7 +134,7 @@ class OpenWaits:
         # The handler's next call raises the same error.
         with suppress(FlowFabricError, HandlerError, asyncio.CancelledError):
             await self._steps.failures.keep()
-        for _ in range(ROUNDS_BEFORE_PAUSE):
+        for _ in range(ROUNDS_BEFORE_PAUSE if self._run.names_by_input is None else FRAMEWORK_ROUNDS):
             await asyncio.sleep(0)
             if self._steps.running or self._run.ended:
                 self._considering = None
