@@ -164,7 +164,9 @@ def check_values(outcome: Outcome, history: History) -> None:
         is_open = "failed" in str(was.value) and is_again
         if was.value != note.value and not was.name.startswith(WITHOUT_TIMERS):
             is_open = is_open or not _has_gone_on(history, was) or _is_decided_anew(history, was, note)
-        if was.value != note.value and "call" in str(was.value):  # a result that is not kept is read again
+        if (
+            was.value != note.value and "call" in f"{was.value} {note.value}"
+        ):  # unstored results are read again
             is_open = is_open or _has_rerun_below(outcome, history, note.run)
         if was.value != note.value and was.attempt != note.attempt and history.counts[note.run, "note fails"]:
             # A branch that failed outside of steps takes its numbered names later, or not at all.
