@@ -29,7 +29,7 @@ def flowfabric_app() -> App:
     return app
 
 
-def plain(text: str) -> str:
+def pay(text: str) -> str:
     if current_context() and text not in failed and random.Random(text).random() < 0.15:
         failed.add(text)
         raise ConnectionError
@@ -37,13 +37,18 @@ def plain(text: str) -> str:
     return text
 
 
+async def plain(text: str) -> str:
+    """In a thread it could be cut off after paying: the error of one tool cancels the others."""
+    return pay(text)
+
+
 async def slow(text: str) -> str:
     await asyncio.sleep(len(text) % 3 if current_context() else 0)  # sleeps: by virtual time
-    return plain(text)
+    return pay(text)
 
 
 async def refuse(text: str) -> str:
-    raise ModelRetry(plain(text))
+    raise ModelRetry(pay(text))
 
 
 async def answer(messages, _) -> ModelResponse:

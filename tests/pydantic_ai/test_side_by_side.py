@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 from pydantic_ai import Agent
+from pydantic_ai.capabilities import HandleDeferredToolCalls
 from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
@@ -67,7 +68,21 @@ async def propose(messages, _) -> ModelResponse:
 
 cashier = Agent(FunctionModel(propose), name="cashier", capabilities=[FlowFabricDurability()])
 
+sent: list[tuple[str, str]] = []
 
+
+async def send(_, requests, token: str) -> None:
+    sent.append((token, requests.approvals[0].tool_call_id))
+
+
+clerk = Agent(
+    FunctionModel(propose),
+    name="clerk",
+    capabilities=[HandleDeferredToolCalls(send, id="ask"), FlowFabricDurability()],
+)
+
+
+@clerk.tool_plain(requires_approval=True)
 @cashier.tool_plain(requires_approval=True)
 async def pay(to: str) -> str:
     paid.append(to)
@@ -75,9 +90,9 @@ async def pay(to: str) -> str:
 
 
 @app.task
-async def pays(ctx: Context, turns_at: int) -> None:
+async def pays(ctx: Context, turns_at: int, by_token: bool = False) -> None:
     for person in ["bob", "ada"] if ctx.fencing_token >= turns_at else ["ada", "bob"]:
-        await cashier.run(person)
+        await (clerk if by_token else cashier).run(person)
     await ctx.sleep("rest", 1)
 
 
@@ -87,4 +102,14 @@ def test_each_call_gets_its_own_verdict(ff, turns_at) -> None:
     run.approve(by="eve")
     run.reject(by="eve")
     run.result()
+    assert paid == ["ada"]
+
+
+async def test_each_run_gets_its_own_answer_from_outside(ff) -> None:
+    run = await ff.submit(pays, turns_at=4, by_token=True)
+    for verdict in (True, False):
+        await ff.advance(seconds=0.5)
+        token, call = sent.pop()
+        await ff.client.signal(token, {"approvals": {call: verdict}})
+    await run.result()
     assert paid == ["ada"]

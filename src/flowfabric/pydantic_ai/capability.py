@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterable, Awaitable, Callable, Mapping
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import fields
 from datetime import UTC, datetime, timedelta
 from typing import Any, ClassVar, Final
@@ -40,6 +41,7 @@ from flowfabric.worker.raised import failure_behind, mark
 from flowfabric.worker.replay.by_input import end_name, take_name
 
 FRAME_TYPE: Final = "agent"
+_RUN_ID: Final = ContextVar[str | None]("flowfabric_agent_run", default=None)
 _TRUE_OF_US: Final = frozenset({"_records_unit_failures", "_suspends_by_ending_run"})
 """Fields of the engine's description that are private there: a release may drop them."""
 
@@ -155,6 +157,8 @@ class FlowFabricDurability(BaseDurabilityCapability[AgentDepsT]):
 
     async def wrap_run(self, ctx: RunContext[AgentDepsT], *, handler: WrapRunHandler) -> AgentRunResult[Any]:
         """Have errors that no retry can mend end the handler's run for good."""
+        outer = _RUN_ID.get()
+        _RUN_ID.set(ctx.run_id)
         try:
             return await super().wrap_run(ctx, handler=handler)
         except Exception as error:
@@ -164,6 +168,7 @@ class FlowFabricDurability(BaseDurabilityCapability[AgentDepsT]):
                 mark(error, final)
             raise
         finally:
+            _RUN_ID.set(outer)
             end_name((ctx.run_id or "").partition(" ")[2])
 
     async def wrap_model_request(
@@ -262,7 +267,7 @@ class OutsideAnswer(ExternalEventWaiter):
         self, name: str, *, ask: Callable[[str], Awaitable[JsonValue]], timeout: timedelta | None
     ) -> JsonValue:
         """Hand the token on, once, and wait for the answer unless there is one at once."""
-        key = self._ctx.unique_name(name)
+        end_name(key := await take_name(name, digest_input(_RUN_ID.get())))
         callback = await self._ctx.callback(key, timeout=timeout)
 
         async def hand_on() -> JsonValue:
