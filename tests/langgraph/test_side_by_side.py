@@ -13,7 +13,13 @@ from langgraph.graph import START, StateGraph, add_messages
 from langgraph.types import Send
 
 from flowfabric import App, Client, Context, SyncContext, current_context
+from flowfabric.contract.step import INPUT, StepList
 from flowfabric.langgraph import once
+from flowfabric.payloads.keys import new_key
+from flowfabric.worker.history import read_history
+from flowfabric.worker.history_check import play
+from flowfabric.worker.replay import by_input
+from tests.payloads.conftest import write_keys
 
 app = App("copies")
 paid: Counter[str] = Counter()
@@ -140,3 +146,29 @@ async def test_a_copy_that_comes_too_late_is_warned_of(ff) -> None:
     await run.result()
     (line,) = [line async for line in Client(ff.backend).run(run.id).log()]
     assert "has gone to another input" in line.text
+
+
+@pytest.fixture
+def keys(tmp_path, monkeypatch) -> None:
+    write_keys(tmp_path / "keys", new_key("one"), monkeypatch)
+
+
+async def test_the_digests_are_encrypted(keys, ff) -> None:
+    """A digest would confirm a guess of the input."""
+    run = await ff.submit(invokes, starts=["ab", "ba"])
+    assert await run.result() == ["on b", "on a"]
+    journal = await ff.backend.step.list(StepList(execution_id=run.id))
+    assert [b"sealed" in each.payload.data for each in journal.steps if each.name.startswith(INPUT)] == [
+        True
+    ] * 2
+
+
+@pytest.mark.parametrize("notes", [0, 1, 2])
+async def test_a_run_goes_on_and_passes_its_check(ff, notes, monkeypatch) -> None:
+    """Also without notes, as earlier releases have left it."""
+    with monkeypatch.context() as patch:
+        patch.setattr(by_input, "NOTES_MAX", notes)
+        run = await ff.submit(invokes, starts=["ab", "ab"])
+    history = await read_history(ff.backend, run.id, await ff.backend.now_ms())
+    assert (await asyncio.to_thread(play, history, invokes)).outcome == "goes_on"
+    assert (await run.result(), paid) == (["on a", "on b"], Counter("ab"))
