@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
+from contextlib import suppress
+
 from flowfabric.client.durations import Duration, milliseconds
 from flowfabric.contract.errors import AboutChanged, InvalidInput, NotSuspendable
 from flowfabric.contract.relations import called_by
@@ -20,6 +23,22 @@ def warn_if_like_a_call(run: Attempt, name: str) -> None:
             f"{name!r} is in no list of approvals, and takes no signal by its name: such names belong to calls. Give "
             "the wait one that does not end in ~ and a number"
         )
+
+
+def digest_about(name: str, about: object) -> str:
+    """Return the digest of a wait's subject, as its waitpoint has it."""
+    payload = encode_about(name, about)
+    return hashlib.sha256(payload.data).hexdigest() if payload is not None else ""
+
+
+def warn_if_about_changed(run: Attempt, waitpoint: WaitpointInfo, about: object) -> None:
+    """Warn if a stored approval was for another subject. It is no error: the approved work may have changed that."""
+    with suppress(PermanentError):
+        if waitpoint.digest and not run.is_past and waitpoint.digest != digest_about(waitpoint.key, about):
+            TaskLog(run).warning(
+                f"{waitpoint.key!r} was approved for something else than the task has now, and the approval counts: "
+                "have a step return its `about`"
+            )
 
 
 async def create_waitpoint(
