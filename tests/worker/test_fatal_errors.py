@@ -177,3 +177,27 @@ async def test_an_undoing_waits_for_a_missing_result(place, ff) -> None:
     shutil.copytree(away, place, dirs_exist_ok=True)
     await ff.advance(minutes=2)
     assert done == ["charge", "receipt"]
+
+
+@app.task(retries=1)
+async def misreads(ctx: Context) -> None:
+    async def as_text() -> str:
+        return "text"
+
+    async def as_number() -> int:
+        return 1
+
+    async def pay() -> None:
+        ctx.log.info(f"paid in attempt {ctx.attempt}")
+
+    reading = ctx.step("read", as_number if ctx.fencing_token == 2 else as_text)
+    if ctx.fencing_token == 1:
+        await reading
+        await ctx.delay(1)
+    await asyncio.gather(reading, ctx.step("pay", pay), return_exceptions=True)
+
+
+async def test_a_step_that_waits_for_its_turn_does_not_begin_after_a_fatal_error(ff) -> None:
+    run = await ff.submit(misreads)
+    await run.result()
+    assert [line.text async for line in ff.client.run(run.id).log()] == ["paid in attempt 1"]
