@@ -201,10 +201,10 @@ def check_cleanups(outcome: Outcome, history: History) -> None:
 
 def check_unreadable(outcome: Outcome, history: History) -> None:
     """A start that could not read a value neither completes nor fails its run: that is left to another worker."""
-    starts = {(note.run, note.epoch) for note in history.notes["cannot_read"]}
+    starts = {note.lease_id for note in history.notes["cannot_read"]}  # epochs repeat after a failover
     for command in history.requested("execution.complete", "execution.fail") if starts else ():
         is_late = getattr(command, "category", "") == "attempt_timeout"  # other steps were let finish
-        if command.fence and not is_late and (command.execution_id, command.fence.lease_epoch) in starts:
+        if command.fence and not is_late and command.fence.lease_id in starts:
             history.violate("a run ends of a missing value", command, command.execution_id)
 
 

@@ -189,7 +189,7 @@ class Interpreter(Cooperating):
         try:
             value = await getattr(self, f"do_{item['do']}")(item)
         except Corrupt:  # as `except Exception` does
-            self.note("cannot_read", name=item["name"])
+            self.note("cannot_read", name=item["name"], lease_id=self.ctx._run.lease.lease_id)
             self.is_misled = True
             if self.about["start"] % 3 == 0:
                 raise
