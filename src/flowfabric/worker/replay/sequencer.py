@@ -19,6 +19,7 @@ from weakref import WeakSet
 
 from flowfabric.contract.relations import called_by
 from flowfabric.contract.step import StepDone, StepInfo
+from flowfabric.deadlines import cancels_of
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.replay.timers import Site, Timer, TimerId, entry_of, timers_in
 from flowfabric.worker.step_records import is_budget_question, is_given_up
@@ -206,7 +207,8 @@ class Sequencer:
 
     def overtaken_by(self, name: str) -> str | None:
         """Return the later stored event that a concurrent handler got while it had not requested this one."""
-        return None if self._is_sequential else self._overtaken.get(name)
+        is_cleanup = cancels_of(asyncio.current_task())  # `ctx.first` may cancel a loser later than before
+        return None if self._is_sequential or is_cleanup else self._overtaken.get(name)
 
     @contextmanager
     def hold(self) -> Generator[None]:
