@@ -80,16 +80,19 @@ async def by_the_loop() -> None:
 async def timers_of(handler: Callable[[], Awaitable[None]]) -> tuple[list[Timer], BaseException | None]:
     """Return the timers that a function sets, and its error."""
     loop, found = asyncio.get_running_loop(), list[Timer]()
+    clock, began = loop.time, loop.time()
 
     def watch(schedule: Callable[..., Any]) -> Callable[..., Any]:
         def set_timer(when: float, callback: Any, *args: Any, **options: Any) -> Any:
             if (site := site_of(traceback.walk_stack(sys._getframe(1)))) is not None:
                 found.append(Timer((site.function, 1), site, asyncio.current_task(), callback))
+            patch.setattr(loop, "time", clock)
             return schedule(when, callback, *args, **options)
 
         return set_timer
 
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(loop, "time", lambda: began)  # a limit that is over before it is entered sets no timer
         for name in ("call_at", "call_later"):
             patch.setattr(loop, name, watch(getattr(loop, name)))
         (error,) = await asyncio.gather(handler(), return_exceptions=True)
