@@ -11,6 +11,7 @@ from typing import Any
 from flowfabric import PermanentError, StepFailed
 from flowfabric.contract.conditions import keys_of
 from flowfabric.contract.errors import Refused
+from flowfabric.contract.lease import NO_KIND
 from flowfabric.contract.relations import UNDOES_TAG
 from flowfabric.contract.transient import TRANSIENT
 from flowfabric.payloads.settings import KEYS
@@ -121,6 +122,7 @@ def check_starts_end(outcome: Outcome, history: History) -> None:
         if (
             (note.run, note.start) not in ended
             and not note.by.is_dead
+            and not history.had("cut_worker", since=now() - STEP_MAX_S)  # it has yet to hear of its loss
             and max(note.t, seen_at.get(note.run, 0)) < now() - STEP_MAX_S
         ):
             history.violate("a task function never ends", note, note.run)
@@ -419,7 +421,7 @@ def check_versions(outcome: Outcome, history: History) -> None:
         ):
             starts[note.run].append(note)
     for at, name, command in history.requests:
-        if name == "lease.claim":
+        if name == "lease.claim" and command.kinds != (NO_KIND,):  # a draining worker recovers leases so
             claims[command.namespace, command.worker_instance].append(at)
     for run, notes in starts.items():
         for first, second in pairwise(notes):
