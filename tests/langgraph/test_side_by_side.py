@@ -172,3 +172,27 @@ async def test_a_run_goes_on_and_passes_its_check(ff, notes, monkeypatch) -> Non
     history = await read_history(ff.backend, run.id, await ff.backend.now_ms())
     assert (await asyncio.to_thread(play, history, invokes)).outcome == "goes_on"
     assert (await run.result(), paid) == (["on a", "on b"], Counter("ab"))
+
+
+@once
+async def look(topic: str) -> str:
+    if topic == "a" and current_context().attempt == 0:
+        raise ConnectionError
+    paid[topic] += 1
+    return f"on {topic}"
+
+
+@app.task(retries=1)
+async def looks_twice(ctx: Context) -> list[str]:
+    async def both(_: Drafts) -> Drafts:
+        try:
+            first = await look("a")
+        finally:
+            second = await look("b")
+        return {"drafts": [first, second]}
+
+    return (await StateGraph(Drafts).add_node(both).add_edge(START, "both").compile().ainvoke({}))["drafts"]
+
+
+def test_another_input_in_the_same_node_is_no_further_try(ff) -> None:
+    assert (ff.submit(looks_twice).result(), paid) == (["on a", "on b"], Counter("ab"))

@@ -52,8 +52,8 @@ class NamesByInput:
         """The noted digests, by their place and their first word."""
         self.under_way: Final[dict[str, tuple[str, str]]] = {}
         """Places and digests, by name."""
-        self._last_tries: Final[dict[tuple[str, str], str]] = {}
-        """Names, by place and work."""
+        self._last_tries: Final[dict[tuple[str, str | None, str], str]] = {}
+        """Names, by place, work and digest."""
         self._given_away: Final[set[tuple[str, str]]] = set()
         """Places and digests of the names that other inputs have taken."""
         self._taken: Final = asyncio.Event()
@@ -90,7 +90,7 @@ class NamesByInput:
             self._note(place, name, digest, work)
         self.under_way[name] = place, digest
         if work:
-            self._last_tries[place, work] = name
+            self._last_tries[place, work, digest] = name
         self._taken.set()
         return name
 
@@ -123,7 +123,7 @@ class NamesByInput:
             )
         self._notes += 1
         if self._notes <= NOTES_MAX:
-            note = _Note(place, name, digest, bool(others), self._last_tries.get((place, work or ""), ""))
+            note = _Note(place, name, digest, bool(others), self._last_tries.get((place, work, digest), ""))
             payload = Payload(msgspec.json.encode(note), JSON_CONTENT_TYPE)
             entry = StepDone(name=INPUT + short_name(name), payload=payload)
             self._steps.sequencer.store(entry, is_event=False).add_done_callback(drop_error)
