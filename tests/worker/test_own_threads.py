@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -50,7 +51,8 @@ def leaves_a_step(ctx: SyncContext, how: str) -> None:
     def pay() -> None:
         paid.append(1)
         has_begun.set()
-        may_end.wait(2)
+        may_end.wait(30)
+        time.sleep(0.05)  # sleeps: the fixture's clock must not jump while a thread works
 
     pool = ThreadPoolExecutor(1)
     paying = pool.submit(ctx.step, "pay", pay)
