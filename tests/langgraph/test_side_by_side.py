@@ -196,3 +196,32 @@ async def looks_twice(ctx: Context) -> list[str]:
 
 def test_another_input_in_the_same_node_is_no_further_try(ff) -> None:
     assert (ff.submit(looks_twice).result(), paid) == (["on a", "on b"], Counter("ab"))
+
+
+@app.task(retries=1)
+def writes_a_batch(ctx: SyncContext) -> list[str]:
+    def outline(state: Topic) -> None:
+        if topic_of(state) == "a" and not ctx.retry_count:
+            raise ConnectionError
+
+    def draft(state: Topic) -> Drafts:
+        paid[topic_of(state)] += 1
+        return {"drafts": [f"on {topic_of(state)}"]}
+
+    graph = StateGraph(Topic).add_sequence([once(outline), once(draft)]).add_edge(START, "outline").compile()
+    drafts, errors = [], []
+    for topic in "abc":
+        try:
+            drafts += graph.invoke({"messages": [topic]})["drafts"]
+        except ConnectionError as error:
+            errors.append(error)
+    if errors:
+        raise errors[0]
+    return drafts
+
+
+async def test_a_retried_item_does_not_get_the_result_of_the_next(ff) -> None:
+    run = await ff.submit(writes_a_batch)
+    assert await run.result() == ["on a", "on b", "on c"]
+    assert paid == Counter("abc")
+    assert not [line async for line in Client(ff.backend).run(run.id).log()]

@@ -121,3 +121,24 @@ def test_a_copy_of_a_file_is_the_same_argument() -> None:
     member = FlowMember(name="task", kind="reviewed", input=arguments("callee", "1"))
     assert compare_arguments(arguments("caller", "1"), member) == ""
     assert compare_arguments(arguments("caller", "2"), member) == "another `scan`"
+
+
+@app.task
+async def scanned(ctx: Context, scan: File) -> None:
+    await ctx.step("scan", seen.append, "scanned")
+    await ctx.sleep("cool", 100)
+
+
+@app.task
+async def polls(ctx: Context, scan: File) -> None:
+    await ctx.first("soon", done=ctx.call(scanned, scan), late=10)
+    await ctx.call(scanned, scan)
+
+
+async def test_another_process_takes_up_a_call_with_a_file(ff, folder, tmp_path, monkeypatch) -> None:
+    (path := tmp_path / "scan").write_bytes(b"scan")
+    run = await ff.submit(polls, File.at(path))
+    await ff.advance(seconds=20)
+    monkeypatch.setattr(files, "_secret", "of another process")
+    await run.result()
+    assert seen == ["scanned"]

@@ -113,3 +113,25 @@ async def test_each_run_gets_its_own_answer_from_outside(ff) -> None:
         await ff.client.signal(token, {"approvals": {call: verdict}})
     await run.result()
     assert paid == ["ada"]
+
+
+@app.task(retries=1)
+async def apologises(ctx: Context) -> list[str]:
+    found = []
+    try:
+        await ctx.step("research", lambda: 1 / ctx.retry_count)
+        found.append(await writer.run("findings"))
+    except Exception:
+        await writer.run("an apology")
+        raise
+    finally:
+        found.append(await writer.run("the bill"))
+    await ctx.sleep("rest", 1)
+    return [each.output for each in found]
+
+
+async def test_a_retry_does_not_get_the_answer_of_an_except_block(ff) -> None:
+    run = await ff.submit(apologises)
+    assert await run.result() == ["on findings", "on the bill"]
+    assert paid == ["an apology", "the bill", "findings"]
+    assert not [line async for line in Client(ff.backend).run(run.id).log()]

@@ -29,7 +29,7 @@ ITEMS = {
     **{"as_completed": 1, "idle": 1, "again": 2, "collect": 1, "finally": 1, "nested": 2, "change": 2},
     **{"poll": 1, "outlast": 1, "background": 1, "pool": 1},
     **dict.fromkeys(COOPERATING, 1),
-    **{"try": 3, "threads": 2},
+    **{"try": 3, "threads": 2, "hold": 2},
 }
 BRANCHING = (
     *("gather", "first", "within", "group", "series", "as_completed", "collect", "finally"),
@@ -169,6 +169,10 @@ def _meetings(events: list[Event]) -> list[Event]:
             items = [failing, failing | retried, {"do": "step", "name": "step2", "seconds": 8}]
             plan = [{"do": "collect", "name": "collect", "items": items, "raises": 1}]
             found.append(run | {"kind": "retried", "plan": plan})
+        elif each.get("id") == "r3" and '"hold"' in json.dumps(each):
+            call = {"do": "call", "how": "call", "catch": 0, "unnamed": 1, "kinds": ["simple"], "plans": [[]]}
+            items = [failing, *(call | {"name": f"call{number}"} for number in range(3))]
+            found.append(run | {"kind": "retried", "plan": [{"do": "hold", "name": "hold", "items": items}]})
     for deploy in [each for each in events if each.get("fault") == "deploy"][:1]:
         call = {"do": "call", "name": "call", "how": "call", "catch": 0, "unnamed": 1, "kinds": [*RENAMED]}
         call["plans"] = [[{"do": "sleep", "name": "sleep", "seconds": 8}]]
@@ -391,6 +395,15 @@ class _Drawer:
                 )
                 inner["items"][chance.randrange(2)] = failing | maybe(0.3, undo=["before"], local=[0])
                 item["items"] = [inner]
+            case "hold":
+                failing = {"do": "step", "name": f"step{place}.0"} | maybe(1, seconds=[0, 1], failures=[1, 2])
+                inner = ["step", "sleep", "stream", "gather", *["call"] * 6 * (depth < 2)]
+                rest = [_named(self.item(chance.choice(inner), f"{place}.{n}", depth)) for n in (1, 2, 3)]
+                same = {"unnamed": 1, "kinds": [chance.choice(self.kinds)]}
+                for each in rest:
+                    if each.get("how") in ("call", "map") and "undo" not in each:
+                        each.update(same)
+                item["items"] = [failing, *rest]
             case "threads":
                 inner = ["step"] * 6 + ["nested", "spend", "spend", "stream", "progress"]
                 item["items"] = [self.item(chance.choice(inner), f"{place}.{n}", depth) for n in range(3)]

@@ -281,6 +281,20 @@ class Interpreter(Cooperating):
             await self.do({"do": "step", "name": f"{item['name']}.tidying", "seconds": 0})
             raise
 
+    async def do_hold(self, item: Item) -> Any:
+        """Do the second item if the first succeeds, else the third. Then do the fourth, and raise the failure."""
+        first, *ways, last = item["items"]
+        failure = None
+        try:
+            await self.do(first)
+        except StepFailed as failed:
+            failure = failed
+            self.note("holds")
+        values = [await self.do(ways[failure is not None]), await self.do(last)]
+        if failure is not None:
+            raise failure
+        return values
+
     async def do_nested(self, item: Item) -> Any:
         """Do steps inside of a step."""
 

@@ -9,6 +9,7 @@ import asyncio
 import sys
 import traceback
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -84,10 +85,13 @@ async def timers_of(handler: Callable[[], Awaitable[None]]) -> tuple[list[Timer]
 
     def watch(schedule: Callable[..., Any]) -> Callable[..., Any]:
         def set_timer(when: float, callback: Any, *args: Any, **options: Any) -> Any:
-            if (site := site_of(traceback.walk_stack(sys._getframe(1)))) is not None:
-                found.append(Timer((site.function, 1), site, asyncio.current_task(), callback))
             patch.setattr(loop, "time", clock)
-            return schedule(when, callback, *args, **options)
+            handle = schedule(when, callback, *args, **options)
+            if (site := site_of(traceback.walk_stack(sys._getframe(1)))) is not None:
+                found.append(
+                    Timer((site.function, 1), site, asyncio.current_task(), partial(callback), handle)
+                )
+            return handle
 
         return set_timer
 

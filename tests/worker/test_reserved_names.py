@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from flowfabric import App, Context, TaskFailed
-from flowfabric.worker import callers, calls
+from flowfabric.worker import numbered_calls
 
 app = App("names")
 done: list[str] = []
@@ -52,8 +52,7 @@ async def test_a_called_task_may_be_named_undo(ff, how) -> None:
 @pytest.mark.parametrize("how", HOWS)
 async def test_a_run_keeps_a_call_that_has_that_name(ff, how, seconds, monkeypatch) -> None:
     with monkeypatch.context() as earlier_version:
-        for module in (calls, callers):
-            earlier_version.setattr(module, "usable", tuple)
+        earlier_version.setattr(numbered_calls, "usable", tuple)
         run = await ff.submit(caller, how=how)
         await ff.advance(seconds=seconds)
     with pytest.raises(TaskFailed):

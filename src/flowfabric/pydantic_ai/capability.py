@@ -38,7 +38,7 @@ from flowfabric.worker.context import Context, SyncContext, current_context
 from flowfabric.worker.errors import Paused, PermanentError
 from flowfabric.worker.input_digests import digest_input
 from flowfabric.worker.raised import failure_behind, mark
-from flowfabric.worker.replay.by_input import end_name, take_name
+from flowfabric.worker.replay.by_input import end_name, next_name, take_name
 
 FRAME_TYPE: Final = "agent"
 _RUN_ID: Final = ContextVar[str | None]("flowfabric_agent_run", default=None)
@@ -139,7 +139,7 @@ class FlowFabricDurability(BaseDurabilityCapability[AgentDepsT]):
         ctx = handler_here()
         if ctx is None:
             return None
-        began: datetime = await ctx.step(ctx.unique_name(f"{self.name}: begin"), _now)
+        began: datetime = await ctx.step(next_name(f"{self.name}: begin"), _now)
         return began
 
     # Runs ----------------------------------------------------------------------------------------------------------
@@ -191,7 +191,7 @@ class FlowFabricDurability(BaseDurabilityCapability[AgentDepsT]):
         """Wait without holding anything."""
         ctx = handler_here()
         assert ctx is not None, "the agent runs in a task"
-        await ctx.sleep(ctx.unique_name(f"{self.name}: wait"), max(seconds, 0))
+        await ctx.sleep(next_name(f"{self.name}: wait"), max(seconds, 0))
 
     def external_event_waiter(self) -> ExternalEventWaiter | None:
         """Return what waits for answers from outside."""

@@ -36,6 +36,7 @@ from pydantic_ai.usage import RequestUsage
 
 from flowfabric.pydantic_ai.requests import encode_request, response_in, spend
 from flowfabric.worker.context import Context, current_context
+from flowfabric.worker.replay.by_input import next_name
 from flowfabric.worker.step_records import StepFailed
 
 ParamsT = TypeVar("ParamsT")
@@ -133,7 +134,7 @@ class Units(JournalCallableOperationBackend[None]):
             return encode_request(recorded, cast("list[ModelMessage]", cache_key[1]))
 
         try:
-            found = await ctx.step(ctx.unique_name(self._name_of(ctx, operation_id, name, cache_key)), unit)
+            found = await ctx.step(next_name(self._name_of(ctx, operation_id, name, cache_key)), unit)
         except StepFailed as failed:
             _reraise(failed)
         return found["recorded"] if is_request else found

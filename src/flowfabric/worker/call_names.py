@@ -53,13 +53,17 @@ class CallNames:
         """Note the former names of the tasks of a call."""
         self.formerly.update((task.name, task.formerly) for task in tasks if getattr(task, "formerly", ()))
 
-    def next_free(self, name: str) -> str:
+    def next_free(self, name: str, besides: Container[str] = ()) -> str:
         """Return a name, with a number from its second use on."""
         number = self._lowest.get(name, 1)
         while _with_number(name, number) in self._taken:
             number += 1
         self._lowest[name] = number
-        while (found := _with_number(name, number)) in self._requested or found in self._taken:
+        while (
+            (found := _with_number(name, number)) in self._requested
+            or found in self._taken
+            or found in besides
+        ):
             number += 1
         return found
 

@@ -12,7 +12,7 @@ import inspect
 import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -21,14 +21,12 @@ from flowfabric.contract.errors import FlowFabricError, Misuse
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.relations import UNDOES_TAG, called_by, end_key
 from flowfabric.contract.step import NOTE, StepDone, StepInfo, short_name
+from flowfabric.worker.attempt import Attempt, handled_error
 from flowfabric.worker.in_step import SCOPE
 from flowfabric.worker.journal import StoredJournal, tried_name
 from flowfabric.worker.step_records import is_budget_question, name_came, name_inside
 from flowfabric.worker.steps import Steps, instantly
 from flowfabric.worker.task_output import TaskLog
-
-if TYPE_CHECKING:
-    from flowfabric.worker.attempt import Attempt
 
 OnChangedSteps = Literal["ask", "run"]
 Names = str | Sequence[str]
@@ -125,6 +123,22 @@ def unique_name(steps: Steps, name: str) -> str:
     if kept is not None and _is_unscoped(kept, steps.calls.next_free(name)):
         return steps.calls.take(name)
     return f"{name} in {short_name(tried_name(scope.name))}" + (f" ({number})" if number > 1 else "")
+
+
+def watch_number(steps: Steps, plain: str, name: str) -> None:
+    """Note a name of `ctx.unique_name`, and warn if a detour has used it: it has no arguments to compare."""
+    detours, kept = steps.failures.detours, steps.journal.kept
+    if SCOPE.get() is not None:
+        return
+    if steps.failures.may_be_known_here:  # other branches keep their order
+        detours.use(plain, name)
+    is_doubtful = name in detours and kept is not None and name in kept.steps and handled_error() is None
+    if is_doubtful and not detours.has_warned and not steps.run.is_past:
+        detours.has_warned = True
+        TaskLog(steps.run).warning(
+            f"{name!r} got its number after the failure of an earlier attempt, so its stored result may belong to "
+            "other work: put the item or purpose into the name"
+        )
 
 
 def _is_unscoped(kept: StoredJournal, name: str) -> bool:

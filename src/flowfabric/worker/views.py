@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from flowfabric.contract.ids import ExecutionId, Lane
 from flowfabric.contract.states import AttemptType
 from flowfabric.worker.attempt import Attempt, log_fields
-from flowfabric.worker.changed_steps import unique_name
+from flowfabric.worker.changed_steps import unique_name, watch_number
 from flowfabric.worker.in_step import is_in_step
 from flowfabric.worker.resources import Resources
 from flowfabric.worker.steps import steps_of
@@ -175,7 +175,9 @@ class HandlerView(View):
         """
         steps = steps_of(self._run)
         with steps.calls.lock:
-            return unique_name(steps, name)
+            found = unique_name(steps, name)
+            watch_number(steps, name, found)
+        return found
 
     def resource(self, kind: type[Value]) -> Value:
         """Return the `@app.resource` of this type, shared by all tasks of the worker.

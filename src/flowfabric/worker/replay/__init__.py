@@ -12,15 +12,16 @@ The rule:
 3. **A new start repeats the stored turns in their order.** Then come the answers and ends of waits that arrived in the
    meantime, oldest first. New steps and timers that had not expired come last.
 4. **A stored event that the handler does not request is skipped.** Concurrent branches get three times their former
-   time to request it, two seconds at most. The run's log has a warning if the request comes later, or if a new step
-   takes the place of a stored one.
+   time to request it, two seconds at most, while timers stand still. The run's log has a warning if the request comes
+   later, or if a new step takes the place of a stored one.
 5. **A failure that ends the attempt is forgotten**, with the timeouts and cancels that followed it. The next attempt
    tries again.
 
 `sequencer` carries out 1 to 4, and `failures` 5. `timers` and `interception` make events of asyncio's timers.
 `late_cancels` lets a stored result arrive before a cancel. `open_waits` suspends a handler that runs no step, and
 `outside_steps` warns of other work that this cuts off. `first` is `ctx.first`. `frames` keeps a stream from
-repeating itself. `by_input` names the steps of frameworks that begin them in any order.
+repeating itself. `by_input` names the steps of frameworks that begin them in any order. `detours` keeps
+the numbered names after a forgotten failure from going to other work.
 
 One private attribute of asyncio is read, in `failures.is_retrieved`. `timers.site_of` reads frames, because released
 journals name timers after the function that set them. `tests/worker/test_asyncio_internals.py` names the versions of

@@ -79,9 +79,14 @@ class NamesByInput:
         fitting = variants if len(variants) == 1 else {digest}
         known = next((name for name in free if free[name] in fitting), None)
         self._has_matched |= known is not None
-        if known is None and free and self._is_patient:
+        if known is None and self._expects_owners(place):
             await self._wait_for_owners(place)
-        name = unique_name(self._steps, known or place)
+        detours = self._steps.failures.detours
+        of_detours = {name for name in free if name in detours} if known is None else ()
+        name = unique_name(
+            self._steps, self._steps.calls.next_free(place, of_detours) if of_detours else known or place
+        )
+        detours.use(place, name)
         if known is None and (place, digest) in self._given_away:
             self._warn(f"the result of {place!r} has gone to another input: do slow work before it in steps")
         if known is None and name in free:
@@ -94,6 +99,12 @@ class NamesByInput:
         self._taken.set()
         return name
 
+    def _expects_owners(self, place: str) -> bool:
+        """The names of a detour go to no other input, so their owners may come at any time."""
+        return self._is_patient and any(
+            name not in self._steps.failures.detours for name in self._free[place]
+        )
+
     async def _wait_for_owners(self, place: str) -> None:
         """Let the steps that have names of this place take them first."""
         self._steps.running += 1  # else a wait beside this would suspend the run
@@ -101,7 +112,7 @@ class NamesByInput:
             # An owner may need its turn first. But inputs that never match have no owners, and keep their turns.
             with nullcontext() if self._has_matched else self._steps.sequencer.hold():
                 async with self._in_order:
-                    while self._free[place] and self._is_patient:
+                    while self._expects_owners(place):
                         self._taken.clear()
                         async with within(PATIENCE_MAX_S if self._is_concurrent else PATIENCE_ALONE_S):
                             await self._taken.wait()
@@ -151,6 +162,13 @@ async def take_name(place: str, digest: str, work: str | None = None) -> str:
     kept = await steps_of(run).sequencer.load()
     run.names_by_input = run.names_by_input or NamesByInput(run, kept)
     return await run.names_by_input.take(place, digest, work)
+
+
+def next_name(name: str) -> str:
+    """Number a step of work that `take_name` has named."""
+    run = CURRENT.get()
+    assert run is not None, "the caller runs in a task"
+    return unique_name(steps_of(run), name)
 
 
 def end_name(name: str) -> None:

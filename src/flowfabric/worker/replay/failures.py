@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Final
 
@@ -12,10 +13,11 @@ import msgspec
 from flowfabric.contract.step import StepDone
 from flowfabric.deadlines import drop_error
 from flowfabric.worker.answers import SignalTimeout
-from flowfabric.worker.attempt import Attempt, is_handling_error
+from flowfabric.worker.attempt import Attempt, handled_error
 from flowfabric.worker.errors import parts_of
 from flowfabric.worker.journal import Journal, StoredJournal
 from flowfabric.worker.raised import failure_behind
+from flowfabric.worker.replay.detours import Detours
 from flowfabric.worker.replay.sequencer import Sequencer
 from flowfabric.worker.replay.timers import Timer, timer_behind
 from flowfabric.worker.step_records import StepFailed, TooLateAgain, is_given_up
@@ -50,10 +52,13 @@ class Failures:
         self._run: Attempt = run
         self._journal: Journal = journal
         self._sequencer: Sequencer = sequencer
+        self.detours: Detours = Detours(journal)
         self._unsaved: list[_UnsavedFailure] = []
         self._saving: asyncio.Future[None] | None = None
         """Done when the last one is stored."""
         self._open: list[_OpenFailure] = []
+        self._replayed: dict[str, int] = {}
+        """By the names of stored failures that the handler got again: the number of causes before."""
         self._cleanups: list[str] = []
         self._going_on: asyncio.Task[Any] | None = None
         """The task that got a result in this round of the event loop."""
@@ -67,8 +72,19 @@ class Failures:
         """Whether a failure is unanswered or unsaved."""
         return bool(self._unsaved or self._open)
 
+    @property
+    def may_be_known_here(self) -> bool:
+        """Whether a failure can have decided the way of the current task or thread."""
+        with suppress(RuntimeError):  # a thread has no tasks
+            if asyncio.current_task() is not self._run.own_task:
+                return bool(_KNOWN.get()) or handled_error() is not None
+        return True
+
     def give(self, name: str) -> None:
         """Note that the current task gets a failure."""
+        self.detours.fork(name)
+        if self._was_stored(name):
+            self._replayed[name] = len(self._sequencer.causes) + len(self._unsaved)
         self._open.append(failure := _OpenFailure(name, asyncio.current_task()))
         _KNOWN.set((*(each for each in _KNOWN.get() if each in self._open), failure))
 
@@ -83,7 +99,7 @@ class Failures:
 
     def answer(self, name: str) -> None:
         """Note that the current task begins a step or wait. That answers each failure that the task can know of."""
-        if is_handling_error():
+        if handled_error() is not None:
             self._cleanups.append(name)
         if self._open:
             known = _KNOWN.get()
@@ -103,14 +119,19 @@ class Failures:
         self, error: BaseException, name: str, describe: Callable[[], StepDone], *, needs_turn: bool = True
     ) -> None:
         """Store a failure or a cancel if the handler goes on."""
+        self.detours.fork(name)
         self._unsaved.append(_UnsavedFailure(error, name, describe, needs_turn))
 
-    async def keep(self) -> None:
-        """Store the failures, cancels and expired timers that the handler has survived."""
+    async def keep(self, before: str = "") -> None:
+        """Store the failures, cancels and expired timers that the handler has survived.
+
+        A stored step does not wait for that: new events would overtake it at this start only.
+        """
         sequencer = self._sequencer
         if self._unsaved:
             self.save(await self._journal.read())
-        if sequencer.expired or (self._saving is not None and not self._saving.done()):
+        is_due = sequencer.expired or (self._saving is not None and not self._saving.done())
+        if is_due and not self._was_stored(before):
             await sequencer.store(None)
         sequencer.open_entries.clear()
 
@@ -134,13 +155,30 @@ class Failures:
         if self._saving is not None:  # else it would be stored after it was forgotten
             await asyncio.wait((self._saving,))
         names = [each.name for each in self._open] + self._sequencer.open_entries
-        names += _names_behind(error, self._sequencer)
+        names += self._names_behind(errors := _errors_in(error))
         recovered = self._journal.recovered.intersection(self.together)
         groups = (self.together.get(name, (name,)) for name in names)
         again = {part for group in groups if group[0] not in recovered for part in group}
-        again -= {each.name for each in self._unsaved if not isinstance(each.error, TooLateAgain)}
-        if again or self._cleanups:
-            await self._journal.forget_failures(again, self._cleanups)
+        notes = self.detours.notes(self._run.lease.lease_epoch, again, [*errors, error.__context__])
+        again -= {each.name for each in self._unsaved if not self._was_stored(each.name)}
+        if again or notes or self._cleanups:
+            await self._journal.forget_failures(again, self._cleanups, notes)
+
+    def _was_stored(self, name: str) -> bool:
+        return self._journal.kept is not None and name in self._journal.kept.steps
+
+    def _names_behind(self, errors: list[BaseException]) -> list[str]:
+        """Return the names of the steps and waits that have raised these errors, and of all that followed the first."""
+        repeated = [(each.error, each.name) for each in self._unsaved if self._was_stored(each.name)]
+        causes = [*self._sequencer.causes, *repeated]
+        expired = [cause for cause, _ in causes if isinstance(cause, Timer)] + self._sequencer.expired
+        names = [each.name for each in errors if isinstance(each, StepFailed | SignalTimeout | TooLateAgain)]
+        behind = {id(cause) for each in errors for cause in (each, timer_behind(each, expired))}
+        since = next((at for at, (cause, _) in enumerate(causes) if id(cause) in behind), len(causes))
+        last_tries = (self.together.get(name, (name,))[-1] for name in names)
+        replayed = min((self._replayed[name] for name in last_tries if name in self._replayed), default=since)
+        names += [name for cause, name in causes[replayed:since] if not isinstance(cause, StepFailed)]
+        return names + [name for _, name in causes[since:]]
 
 
 def is_retrieved(task: asyncio.Task[Any] | None) -> bool:
@@ -152,23 +190,15 @@ def is_retrieved(task: asyncio.Task[Any] | None) -> bool:
     return not getattr(task, "_log_traceback", False)
 
 
-def _names_behind(error: BaseException, sequencer: Sequencer) -> list[str]:
-    """Return the names of the steps and waits whose failure is in an error, and of all that came after the first."""
-    causes = sequencer.causes
-    expired = [cause for cause, _ in causes if isinstance(cause, Timer)] + sequencer.expired
-    names: list[str] = []
+def _errors_in(error: BaseException) -> list[BaseException]:
+    """Return an error with its parts and causes."""
     found: list[BaseException] = [error]
-    seen: set[int] = set()
-    since = len(causes)
+    seen: dict[int, BaseException] = {}
     while found:
         each = found.pop()
         if id(each) in seen:  # causes may go round in a circle
             continue
-        seen.add(id(each))
-        if isinstance(each, StepFailed | SignalTimeout | TooLateAgain):
-            names.append(each.name)
-        behind = {id(each), id(timer_behind(each, expired))}
-        since = min([since, *(number for number, (cause, _) in enumerate(causes) if id(cause) in behind)])
+        seen[id(each)] = each
         found += parts_of(each)
         if (failed := failure_behind(each)) is not None:
             found.append(failed)
@@ -178,4 +208,4 @@ def _names_behind(error: BaseException, sequencer: Sequencer) -> list[str]:
             found.append(each.__context__)
         elif isinstance(each, TimeoutError) and isinstance(each.__context__, asyncio.CancelledError):
             found.append(each.__context__)  # Python before 3.11.3 names no cause
-    return names + [name for _, name in causes[since:]]
+    return [*seen.values()]

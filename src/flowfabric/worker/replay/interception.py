@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
-from flowfabric.worker.attempt import Attempt
+from flowfabric.worker.attempt import HANDLED, Attempt, handled_error
 from flowfabric.worker.in_step import is_in_step
 from flowfabric.worker.replay.timers import site_of
 from flowfabric.worker.steps import steps_of
@@ -41,13 +41,19 @@ async def with_timers(run: Attempt, handler: Awaitable[Value]) -> Value:
 def _create_task(
     create: Callable[..., asyncio.Task[Any]], /, *args: Any, **options: Any
 ) -> asyncio.Task[Any]:
-    task, run = create(*args, **options), _ATTEMPT.get()
-    if run is not None and not run.ended and not is_in_step():
-        if run.branches is None:
-            run.branches = WeakKeyDictionary()
-        run.branches[task] = asyncio.current_task(run.loop)
-        run.new_branches += 1
-        run.loop.call_soon(_has_begun, run)  # just after the task's first round
+    run = _ATTEMPT.get()
+    if run is None or run.ended or is_in_step():
+        return create(*args, **options)
+    former = HANDLED.set(handled_error())
+    try:
+        task = create(*args, **options)
+    finally:
+        HANDLED.reset(former)
+    if run.branches is None:
+        run.branches = WeakKeyDictionary()
+    run.branches[task] = asyncio.current_task(run.loop)
+    run.new_branches += 1
+    run.loop.call_soon(_has_begun, run)  # just after the task's first round
     return task
 
 

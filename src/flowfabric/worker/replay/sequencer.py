@@ -13,6 +13,7 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import partial
 from itertools import count, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from weakref import WeakSet
@@ -107,6 +108,8 @@ class Sequencer:
         self._timer_counts: Counter[str] = Counter()
         self._stored_timers: dict[TimerId, tuple[Turn, str]] = {}
         self._due: deque[Timer] = deque()
+        self._idle_s: float = 0.0
+        """Spent waiting for requests of stored events. Timers get it back, or a retry's step would have no time."""
         self.expired: list[Timer] = []
         """Timers that have fired and are not stored."""
         self._pump: asyncio.Task[None] | None = None
@@ -301,12 +304,12 @@ class Sequencer:
         return [timer for timer in self._timers if timer.is_set]
 
     def set_timer(
-        self, site: Site, callback: Callable[[], object], schedule: Callable[..., asyncio.TimerHandle]
+        self, site: Site, callback: partial[object], schedule: Callable[..., asyncio.TimerHandle]
     ) -> asyncio.TimerHandle:
         """Set a timer. If it expired at an earlier start, it fires in its stored turn instead of at its time."""
         self._timer_counts[site.function] += 1
         timer_id = (site.function, self._timer_counts[site.function])
-        timer = Timer(timer_id, site, asyncio.current_task(), callback)
+        timer = Timer(timer_id, site, asyncio.current_task(), callback, idle_s=self._idle_s)
         timer.handle = schedule(self._fall_due, timer)
         self._timers.add(timer)
         self._replay_timer(timer)
@@ -336,6 +339,7 @@ class Sequencer:
                 timer.fire()  # nothing races with it, so it decides nothing
             else:
                 self._is_sequential = False
+                timer.due_at = self._run.loop.time()
                 self._due.append(timer)
                 self._wake()
 
@@ -433,7 +437,10 @@ class Sequencer:
         missing = dict(takewhile(lambda each: each[1].turn <= turn, self._expected.items()))
         if missing and not self._is_sequential and not self._calls:
             patience_s = min(PATIENCE_MAX_S, max(each.patience_s for each in missing.values()))
-            if await self._is_woken_within(patience_s):
+            began = self._run.loop.time()
+            is_woken = await self._is_woken_within(patience_s)
+            self._idle_s += self._run.loop.time() - began
+            if is_woken:
                 return
         released = self._pop_turn(turn)
         for name in missing:
@@ -462,10 +469,23 @@ class Sequencer:
             found.append(heapq.heappop(self._waiters))
         return found
 
+    async def _give_late_turns(self) -> None:
+        """Release stored events that were skipped and are requested now. Later starts have them first, too."""
+        while not self._expected and (waiter := self._next_waiter()) is not None and waiter.turn[0] == 0:
+            _release([each.released for each in self._pop_turn(waiter.turn)])
+            await self._let_handler_run()
+            await self._end_calls()
+
     async def _timer_turn(self) -> None:
         await self._let_handler_run()
         await self._end_calls()
-        if self._due and (timer := self._due.popleft()).is_set:
+        await self._give_late_turns()
+        if not self._due or not (timer := self._due.popleft()).is_set:
+            return
+        if owed_s := self._idle_s - timer.idle_s:
+            timer.idle_s = self._idle_s
+            self._run.loop.call_at(timer.due_at + owed_s, self._fall_due, timer)
+        else:
             self.expired.append(timer)
             timer.fire()
             await self._let_handler_run()
@@ -476,6 +496,7 @@ class Sequencer:
         if self._countdown is not None:
             await self._countdown
         await self._end_calls()
+        await self._give_late_turns()
         if self._steps.running > len(stored):  # the next turn may follow at once
             self._let_handler_run()
         _release(stored)

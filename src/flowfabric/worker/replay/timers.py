@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import traceback
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
+from functools import partial
 from itertools import groupby
 from types import FrameType
 from typing import Any, Final, NamedTuple
@@ -54,9 +55,13 @@ class Timer(msgspec.Struct, eq=False, weakref=True):
     site: Site
     task: asyncio.Task[Any] | None
     """The task that set it."""
-    callback: Callable[[], object]
+    callback: partial[object]
     handle: asyncio.TimerHandle | None = None
     has_fired: bool = False
+    due_at: float = 0.0
+    """When it fell due, by the loop's clock."""
+    idle_s: float = 0.0
+    """The sequencer's idle time when it was set."""
 
     @property
     def is_set(self) -> bool:
@@ -69,10 +74,9 @@ class Timer(msgspec.Struct, eq=False, weakref=True):
             self.has_fired = True
             self.callback()
 
-    def has_ended_task(self, error: BaseException) -> bool:
-        """Say whether its task has ended with this error."""
-        task = self.task
-        return task is not None and task.done() and not task.cancelled() and task.exception() is error
+    def is_among(self, objects: Container[int]) -> bool:
+        """Say whether its handle or its `asyncio.Timeout` has one of these ids."""
+        return id(self.handle) in objects or id(getattr(self.callback.func, "__self__", self)) in objects
 
 
 def site_of(frames: Iterable[tuple[FrameType, int]]) -> Site | None:
@@ -98,16 +102,14 @@ def site_of(frames: Iterable[tuple[FrameType, int]]) -> Site | None:
 
 
 def timer_behind(error: BaseException, expired: Sequence[Timer]) -> Timer | None:
-    """Return the time limit that raised an error: the latest one that was set in the line where the error arose.
-
-    Concurrent branches share lines, so a timer whose task has ended with the error comes first.
-    """
-    if not isinstance(error, TimeoutError):
+    """Return the time limit that raised an error: the raising frame refers to it. Else the latest one of its line."""
+    frames = [*traceback.walk_tb(error.__traceback__)][::-1] if isinstance(error, TimeoutError) else []
+    if (site := site_of(frames)) is None:
         return None
-    site = site_of(reversed([*traceback.walk_tb(error.__traceback__)]))
-    in_line = [each for each in expired if each.site == site]
-    direct = [each for each in expired if site is not None and not each.site.function]
-    found = [each for each in (*in_line, *direct) if each.has_ended_task(error)] or in_line
+    objects = {*map(id, frames[0][0].f_locals.values())}
+    found = [each for each in expired if each.is_among(objects)] or [
+        each for each in expired if each.site == site
+    ]
     return found[-1] if found else None
 
 

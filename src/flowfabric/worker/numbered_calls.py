@@ -1,0 +1,155 @@
+"""The name under which a run has a call: by its order, or by its arguments where the order may differ."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import cache, partial
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from flowfabric.client.submittable import Submittable
+from flowfabric.contract.flow_graph import FlowMember, digest_of, namings
+from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
+from flowfabric.contract.relations import JOIN
+from flowfabric.contract.step import NOTE, StepDone
+from flowfabric.payloads.files import describe_files, has_files
+from flowfabric.worker.call_names import usable
+from flowfabric.worker.calls import Members, call
+from flowfabric.worker.changed_calls import known_call
+from flowfabric.worker.changed_steps import is_stored, known_name, unique_name
+from flowfabric.worker.in_step import is_in_step
+from flowfabric.worker.step_records import (
+    name_first_arguments,
+    name_taken_up,
+)
+from flowfabric.worker.steps import Steps
+
+
+async def call_by_name(
+    steps: Steps,
+    names: Sequence[str],
+    members: Members,
+    task: Submittable[Any],
+    answer: str = "",
+    *,
+    is_own: bool = False,
+    is_workflow: bool = False,
+) -> Any:
+    """Make a call under a name of its own, or under that of its task with a number. Former names follow the first.
+
+    A call that the handler gives up runs on, and frees its number. A later call waits for the same run if it has the
+    same arguments, whatever number it gets. Other arguments become part of the name of the call with that number.
+    """
+    plain, *formerly = usable(names)
+    if is_own:
+        return await call(steps, await known_name(steps, plain, formerly), members, task, answer)
+    number, detours = unique_name(steps, plain), steps.failures.detours
+    numbers = [each + number.removeprefix(plain) for each in (plain, *formerly)]
+    name, *former_names = detours.new_names(numbers)
+    digests = cache(partial(_digests, steps, members, is_workflow=is_workflow))
+    use, is_other, used = detours.use(plain, number), False, ""
+    try:
+        known = detours.find_call((plain, *formerly), numbers, digests, steps.calls.in_use)
+        if known is not None:
+            is_other = True
+        else:
+            first = await _first_arguments(steps, name, former_names)
+            if name in steps.calls.in_use or (first and first not in digests()):
+                is_other = True
+                marked = [f"{each} ({digest[:16]})" for each in (name, *former_names) for digest in digests()]
+                known = await known_call(steps, marked[0], marked[1:])
+            else:
+                known = await known_call(steps, name, former_names, formerly if name == number else ())
+            while known in steps.calls.in_use:  # another call has taken it up
+                known += "+"
+            if (same := _take_up(steps, plain, (name, *former_names), known, digests)) is not None:
+                is_other, known = True, same
+        if use is not None:
+            use.digest, use.call = digests()[0], known
+        steps.calls.in_use.add(used := known)
+        return await call(steps, known, members, task, answer)
+    except BaseException as error:
+        if not used or used not in steps.names:
+            steps.calls.free(number)
+            steps.calls.in_use.discard(used)
+            if used and steps.is_given_up_by(error):
+                steps.calls.given_up.setdefault((plain, digests()[0]), {})[used] = error
+            if not is_other and steps.is_given_up_by(error):
+                _keep_first_arguments(steps, name, digests()[0], error)
+        raise
+
+
+async def name_submitted(steps: Steps, names: Sequence[str], member: FlowMember, *, is_own: bool) -> str:
+    """Return the name of a task that is submitted. It gets no number, but a detour may have used it."""
+    names, detours = usable(names), steps.failures.detours
+    if is_own or is_in_step():
+        return await known_call(steps, names[0], names[1:])
+
+    def digests() -> list[str]:
+        return [f"submit {each}" for each in _digests(steps, lambda: (member,), is_workflow=False)]
+
+    use, new = detours.use(names[0], names[0]), detours.new_names(names)
+    known = detours.find_call(names, names, digests, ()) or await known_call(steps, new[0], new[1:])
+    if use is not None:
+        use.digest, use.call = digests()[0], known
+    return known
+
+
+def _digests(steps: Steps, members: Members, *, is_workflow: bool) -> list[str]:
+    """Return the digest of a call's arguments, and those that it had under former names of its tasks."""
+    found = [*map(_with_described_files, members())]
+    if is_workflow:
+        return [*map(digest_of, namings(found, steps.calls.formerly))]
+    # The call's name stands for its tasks, also after they are renamed.
+    return [digest_of([replace(each, name="", kind=JOIN, after=()) for each in found])]
+
+
+def _with_described_files(member: FlowMember) -> FlowMember:
+    """Each process signs the handles of files with its own secret."""
+    if member.input.content_type != JSON_CONTENT_TYPE or not has_files(member.input.data):
+        return member
+    return replace(member, input=Payload(describe_files(member.input.data), JSON_CONTENT_TYPE))
+
+
+def _take_up(
+    steps: Steps, plain: str, names: Sequence[str], known: str, digests: Callable[[], list[str]]
+) -> str | None:
+    """Return a call with the same arguments that was given up under another name than `known`.
+
+    The choice is stored: a later start may cancel that call before it begins.
+    """
+    calls, kept = steps.calls, steps.journal.kept
+    if kept is None or not (calls.given_up or kept.has_taken_up):
+        return None
+    own = digests()
+    entries = [name_taken_up(name, digest) for name in names for digest in own]
+    stored = (
+        msgspec.json.decode(kept.steps[each].payload.data, type=str) for each in entries if each in kept.steps
+    )
+    if (chosen := next(stored, calls.taken_up.get(entries[0]))) is not None:
+        return chosen if chosen not in calls.in_use else None
+    alike = calls.given_up.get((plain, own[0]), {})
+    chosen = next((each for each in alike if each not in calls.in_use), None)
+    if chosen is None or known in alike or is_stored(steps, kept, known):  # earlier versions have called anew
+        return None
+    calls.taken_up[entries[0]] = chosen
+    entry = StepDone(name=entries[0], payload=Payload(msgspec.json.encode(chosen), NOTE))
+    steps.failures.keep_later(alike[chosen], entry.name, lambda: entry)
+    return chosen
+
+
+async def _first_arguments(steps: Steps, name: str, formerly: Sequence[str]) -> str:
+    """Return the digest of a call that was given up. It is stored: a later start may cancel that before it begins."""
+    for each in (name, *formerly) if steps.run.lease.lease_epoch > 1 else ():
+        if (stored := await steps.read(name_first_arguments(each))) is not None:
+            return msgspec.json.decode(stored.payload.data, type=str)
+    return steps.calls.first_arguments.get(name, "")
+
+
+def _keep_first_arguments(steps: Steps, name: str, digest: str, cancel: BaseException) -> None:
+    if name not in steps.calls.first_arguments:
+        steps.calls.first_arguments[name] = digest
+        entry = StepDone(name=name_first_arguments(name), payload=Payload(msgspec.json.encode(digest), NOTE))
+        steps.failures.keep_later(cancel, entry.name, lambda: entry)

@@ -1,0 +1,129 @@
+"""Numbered names on a detour: the part of an attempt after the failure that ends it, such as an `except` block.
+
+The next attempt may take another way from there, so the same number may stand for other work. A failed attempt notes
+the names of its detour. Later attempts find those calls by their arguments, and give other calls a new name.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Container, Iterable, Sequence
+from functools import cached_property
+from typing import Final
+
+import msgspec
+
+from flowfabric.contract.payloads import Payload
+from flowfabric.contract.step import NOTE, StepDone
+from flowfabric.worker.attempt import handled_error
+from flowfabric.worker.journal import DETOUR, Journal
+
+USES_PER_NOTE: Final = 500
+"""So many fit into one entry, also with the longest names."""
+
+
+class Use(msgspec.Struct, array_like=True):
+    """One use of a numbered name."""
+
+    plain: str
+    number: str
+    """The name with its number."""
+    is_first: bool
+    """False if a call had the number before, and has given it up."""
+    digest: str = ""
+    call: str = ""
+    """The name under which the run has the call with that digest."""
+
+
+class _Earlier:
+    """The detours of earlier attempts."""
+
+    def __init__(self, journal: Journal) -> None:
+        self.times: Final = Counter[str]()
+        """How many detours have used each number."""
+        self.ahead: Final = defaultdict[str, list[list[Use]]](list)
+        """By number: the uses of its plain name on each of those detours."""
+        self.calls: Final = set[str]()
+        groups = defaultdict[tuple[str, str], list[Use]](list)
+        for entry in journal.kept.detours if journal.kept is not None else ():
+            for use in msgspec.json.decode(entry.payload.data, type=list[Use]):
+                group = groups[entry.name.rpartition(".")[0], use.plain]
+                group.append(use)
+                self.ahead[use.number].append(group)
+                self.times[use.number] += use.is_first
+                self.calls.add(use.call or use.number)
+
+
+class Detours:
+    """The numbered names of one start of a handler."""
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal: Final = journal
+        self._numbers: Final[set[str]] = set()
+        self._uses: Final[list[tuple[Use, BaseException | None]]] = []
+        """Since the first error, each with the exception that was being handled."""
+        self._forks: Final[dict[str, int]] = {}
+        """By the names of failures, timeouts and cancels: the number of uses before."""
+        self._reached: Final[dict[tuple[str, str], list[str]]] = {}
+        """By plain name and digest: the calls of the detours that the handler has come to."""
+        self.has_warned: bool = False
+
+    @cached_property
+    def _earlier(self) -> _Earlier:
+        return _Earlier(self._journal)
+
+    def __contains__(self, number: object) -> bool:
+        """Say whether the detour of an earlier attempt has used a numbered name."""
+        return bool(self._earlier.times[str(number)])
+
+    def fork(self, name: str) -> None:
+        """Note that the handler gets a failure, timeout or cancel, at which a detour may begin."""
+        self._forks.setdefault(name, len(self._uses))
+
+    def use(self, plain: str, number: str) -> Use | None:
+        """Note that the handler takes a numbered name. None before any error: digests take time."""
+        use, handled = Use(plain, number, number not in self._numbers), handled_error()
+        self._numbers.add(number)
+        if handled is None and not self._forks and not self._uses:
+            return None
+        self._uses.append((use, handled))
+        return use
+
+    def new_names(self, numbers: Sequence[str]) -> Sequence[str]:
+        """Return a call's numbered name and its former ones, marked if a detour has used any of them."""
+        times = sum(self._earlier.times[number] for number in numbers)
+        return [f"{number} (retry {times})" for number in numbers] if times else numbers
+
+    def find_call(
+        self,
+        plains: Sequence[str],
+        numbers: Sequence[str],
+        digests: Callable[[], list[str]],
+        in_use: Container[str],
+    ) -> str | None:
+        """Return the name of a call that a detour has made with the same arguments."""
+        for number in numbers:
+            for group in self._earlier.ahead.pop(number, ()):
+                for use in group:
+                    self._reached.setdefault((use.plain, use.digest), []).append(use.call)
+                group.clear()
+        keys = [(plain, digest) for digest in digests() for plain in plains] if self._reached else ()
+        return next((call for key in keys for call in self._reached.get(key, ()) if call not in in_use), None)
+
+    def notes(
+        self, epoch: int, forgotten: Iterable[str], errors: Sequence[BaseException | None]
+    ) -> list[StepDone]:
+        """Return the entries for the detour that began at a forgotten name, or in handling one of the errors."""
+        ids = {id(each) for each in errors if each is not None}
+        starts = [self._forks[name] for name in forgotten if name in self._forks]
+        starts += [at for at, (_, handled) in enumerate(self._uses) if id(handled) in ids]
+        uses = [use for use, _ in self._uses[min(starts) :]] if starts else []
+        if all((use.call or use.number) in self._earlier.calls for use in uses):
+            return []
+        return [
+            StepDone(
+                name=f"{DETOUR}{epoch}.{at}",
+                payload=Payload(msgspec.json.encode(uses[at : at + USES_PER_NOTE]), NOTE),
+            )
+            for at in range(0, len(uses), USES_PER_NOTE)
+        ]

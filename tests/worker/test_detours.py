@@ -1,0 +1,227 @@
+"""A retry takes another way than the attempt that failed, so the numbers of its calls stand for other work."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import random
+from collections import Counter
+
+import pytest
+
+from flowfabric import App, Client, Context, RetryableError, SignalTimeout, StepFailed, SyncContext
+
+app = App("detours")
+sent: list[str] = []
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    sent.clear()
+    return app
+
+
+@app.task
+async def notify(text: str) -> str:
+    sent.append(text)
+    return text
+
+
+@app.task
+async def parse(name: str, text: str) -> int:
+    return int(text)
+
+
+async def number_in(text: str) -> int:
+    return int(text)
+
+
+async def say(ctx: Context, how: str, text: str) -> str:
+    match how:
+        case "submit":
+            await ctx.submit(notify, text)
+            return text
+        case "map":
+            return (await ctx.map(notify, [text]))[0]
+        case "race":
+            return await ctx.race([notify], text)
+        case "workflow":
+            return await ctx.call(app.workflow("news").add(notify, text))
+        case "branch":
+            return await asyncio.create_task(ctx.call(notify, text))
+        case "step":
+            return await ctx.step(ctx.unique_name("notify"), str, text)
+    return await ctx.call(notify, text)
+
+
+async def work(ctx: Context, trouble: str, name: str = "work", times: int = 1) -> None:
+    """Fail in the first attempts."""
+    fails = ctx.retry_count < times
+    if trouble == "step":
+        await ctx.step(name, number_in, "x" if fails else "1")
+    elif trouble == "tries":
+        await ctx.using(retries=1).step(name, number_in, "x" if fails else "1")
+    elif trouble == "limit":
+        async with asyncio.timeout(1):
+            await ctx.step(name, asyncio.sleep, 5 if fails else 0)
+    elif trouble == "moved limit":
+        async with asyncio.timeout(None) as limit:
+            limit.reschedule(asyncio.get_running_loop().time() + 1)
+            await ctx.step(name, asyncio.sleep, 5 if fails else 0)
+    elif trouble == "wait_for":
+        await asyncio.wait_for(ctx.step(name, asyncio.sleep, 5 if fails else 0), 1)
+    elif trouble == "call":
+        await ctx.call(parse, name, "x" if fails else "1")
+    elif (
+        trouble == "group"
+    ):  # in a task: before Python 3.13 a failed group leaves its owner marked as cancelled
+        await asyncio.create_task(work(ctx, "bare group", name, times))
+    elif trouble == "bare group":
+        async with asyncio.TaskGroup() as group:
+            group.create_task(work(ctx, "step", name, times))
+            group.create_task(ctx.step(f"beside {name}", asyncio.sleep, 2))
+    elif trouble == "before a limit":
+        await work(ctx, "step", name, times)
+        await work(ctx, "limit", f"quick {name}", 0)
+        with contextlib.suppress(TimeoutError):
+            await work(ctx, "limit", f"slow {name}", 9 * name.endswith(("2", "4")))
+    elif trouble in ("wait", "inbox"):
+        with contextlib.suppress(() if fails else SignalTimeout):
+            await (
+                ctx.wait_for_signal(name, timeout=1) if trouble == "wait" else ctx.inbox(name).get(timeout=1)
+            )
+    elif fails:
+        raise ConnectionError("outside of steps")
+
+
+async def finish(ff, task, *args):
+    run = await ff.submit(task, *args)
+    await ff.advance(hours=1)
+    return await run.result(), [line.text async for line in Client(ff.backend).run(run.id).log()]
+
+
+@app.task(retries=2)
+async def reports(ctx: Context, how: str, trouble: str, texts: list[str]) -> str:
+    try:
+        await work(ctx, trouble, times=len(texts) - 1)
+    except Exception as error:
+        await say(ctx, how, texts[ctx.retry_count])
+        raise RetryableError("again") from error
+    return await say(ctx, how, texts[-1])
+
+
+HOWS = ["call", "submit", "map", "race", "workflow", "branch"]
+TROUBLES = [
+    "step",
+    "tries",
+    "limit",
+    "moved limit",
+    "wait_for",
+    "call",
+    "group",
+    "before a limit",
+    "wait",
+    "inbox",
+]
+
+
+@pytest.mark.parametrize("texts", ["ab", "aa", "abc", "aba"])
+@pytest.mark.parametrize(
+    ("how", "trouble"),
+    [*((how, "step") for how in HOWS), ("call", "limit"), ("submit", "outside"), ("branch", "outside")],
+)
+async def test_a_call_of_an_except_block_counts_for_its_own_arguments(ff, how, trouble, texts) -> None:
+    assert await finish(ff, reports, how, trouble, [*texts]) == (texts[-1], [])
+    assert sent == sorted(set(texts))
+
+
+@app.task(retries=1)
+def reports_plainly(ctx: SyncContext) -> str:
+    try:
+        ctx.progress(1 / ctx.retry_count)
+    except ZeroDivisionError:
+        ctx.submit(notify, "failed")
+        raise
+    return ctx.call(notify, "done")
+
+
+async def test_in_a_plain_function(ff) -> None:
+    assert await finish(ff, reports_plainly) == ("done", [])
+    assert sent == ["failed", "done"]
+
+
+async def test_a_numbered_step_is_warned_of(ff) -> None:
+    _, (warning,) = await finish(ff, reports, "step", "step", ["failed", "done"])
+    assert "'notify' got its number after the failure" in warning
+
+
+@app.task(retries=1)
+async def keeps_its_way(ctx: Context) -> str:
+    with contextlib.suppress(StepFailed):
+        await work(ctx, "step", "optional")
+    found = await ctx.call(notify, f"attempt {ctx.attempt}")
+    await work(ctx, "step")
+    return found
+
+
+async def test_calls_before_the_failure_keep_their_numbers_with_any_arguments(ff) -> None:
+    assert await finish(ff, keeps_its_way) == ("attempt 0", [])
+
+
+@app.task(retries=3)
+async def batch(ctx: Context, items: list[tuple[str, str, int, bool]], at_once: int) -> list[str | None]:
+    errors, slots = [], asyncio.Semaphore(at_once)
+
+    async def one(number: int, text: str, trouble: str, times: int, is_reported: bool) -> str | None:
+        async with slots:
+            try:
+                await work(ctx, trouble, f"work {number}", times)
+            except (StepFailed, TimeoutError, ExceptionGroup) as error:
+                errors.append(error)
+                if is_reported:
+                    await ctx.call(notify, f"failed {number}")
+                return None
+            return await ctx.call(notify, text)
+
+    if at_once == 1:
+        found = [await one(number, *item) for number, item in enumerate(items)]
+    else:
+        found = await asyncio.gather(*(one(number, *item) for number, item in enumerate(items)))
+    if errors:
+        raise RetryableError("some have failed") from ExceptionGroup("items", errors)
+    await ctx.sleep("rest", 1)
+    return found
+
+
+def draw_batch(seed: int):
+    draw = random.Random(seed).choice
+    items = [(draw("abcd"), draw(TROUBLES), draw([0, 0, 1, 2, 3]), draw([True, False])) for _ in range(5)]
+    return items, draw([1, 1, 2, 5])
+
+
+def batch_of(at_once: int, *items: tuple[str, int]):
+    return [(str(number), *item, False) for number, item in enumerate(items)], at_once
+
+
+BATCHES = {
+    "two limits in one line": batch_of(1, ("limit", 3), ("step", 0), ("limit", 3)),
+    "a limit is replayed last": batch_of(5, ("step", 2), ("limit", 3)),
+    "timers get other numbers": batch_of(1, ("before a limit", 1), ("step", 0), ("before a limit", 0)),
+    "a stored step is requested late": batch_of(
+        2, ("limit", 0), ("step", 2), ("step", 0), ("inbox", 2), ("tries", 1)
+    ),
+    "a late request follows a cancel": draw_batch(244),
+    "the replay outlasts a limit": draw_batch(407),
+    **{str(seed): draw_batch(seed) for seed in range(int(os.environ.get("FLOWFABRIC_DETOUR_SEEDS", "8")))},
+}
+
+
+@pytest.mark.parametrize(("items", "at_once"), BATCHES.values(), ids=BATCHES)
+async def test_a_batch_that_raises_its_failures_at_the_end_pays_once_for_each_item(
+    ff, items, at_once
+) -> None:
+    texts = [item[0] for item in items]
+    assert await finish(ff, batch, items, at_once) == (texts, [])
+    reported = [f"failed {number}" for number, item in enumerate(items) if all(item[2:])]
+    assert Counter(sent) == Counter(texts + reported)
