@@ -34,8 +34,9 @@ def test_seeds(first: int) -> None:
     assert simulate("--seed", first, "--seeds", SEEDS_AT_ONCE).count(": ok") == SEEDS_AT_ONCE
 
 
-def test_former_failures() -> None:
-    assert simulate(*FAILURES).count(": ok") == len(FAILURES)
+@pytest.mark.parametrize("part", range(3))
+def test_former_failures(part: int) -> None:
+    assert simulate(*FAILURES[part::3]).count(": ok") == len(FAILURES[part::3])
 
 
 def has_threads_and_children(seed: int) -> bool:

@@ -11,6 +11,9 @@ from collections import Counter
 import pytest
 
 from flowfabric import App, Client, Context, RetryableError, SignalTimeout, StepFailed, SyncContext
+from flowfabric.worker.history import read_history
+from flowfabric.worker.history_check import play
+from flowfabric.worker.journal import read_members
 
 app = App("detours")
 sent: list[str] = []
@@ -225,3 +228,39 @@ async def test_a_batch_that_raises_its_failures_at_the_end_pays_once_for_each_it
     assert await finish(ff, batch, items, at_once) == (texts, [])
     reported = [f"failed {number}" for number, item in enumerate(items) if all(item[2:])]
     assert Counter(sent) == Counter(texts + reported)
+
+
+@app.task
+async def book(ctx: Context) -> None:
+    await ctx.undo("book", lambda: sent.append("unbooked"))
+
+
+@app.task(retries=2, backoff="1m")
+async def holds_back(ctx: Context, how: str) -> None:
+    try:
+        await work(ctx, "step", times=1 + (how == "twice"))
+    except StepFailed:
+        if how == "called":
+            await ctx.call(book)
+        else:
+            await ctx.undo("reserve", lambda: sent.append("released"))
+            await work(ctx, "step", "reserve", times=how == "twice")
+        await ctx.sleep("rest", 1)
+        raise
+    await ctx.wait_for_signal("never")
+
+
+@pytest.mark.parametrize("seconds", [30, 300], ids=["before the retry", "on another way"])
+@pytest.mark.parametrize(
+    ("how", "undone"), [("called", "unbooked"), ("local", "released"), ("twice", "released")]
+)
+async def test_a_detour_is_no_change_of_code_and_is_undone(ff, how, undone, seconds) -> None:
+    run = await ff.submit(holds_back, how)
+    await ff.advance(seconds=seconds)
+    history = await read_history(ff.backend, run.id, ff.clock.now_ms())
+    assert (await asyncio.to_thread(play, history, holds_back)).outcome == "goes_on"
+    await run.cancel()
+    await ff.advance(minutes=5)
+    assert sent == [undone]
+    assert {each.execution.public_state for each in await read_members(ff.backend, run.id)} == {"completed"}
+    assert not [line async for line in Client(ff.backend).run(run.id).log()]
