@@ -121,7 +121,7 @@ class _Attempt:
         """Say that it starts, and return the arguments."""
         close_old_connections()
         if not self._ctx.is_resumed:
-            self._tell(task_started)
+            self._send(task_started.send)
         takes_context = self._result.task.takes_context
         return (TaskContext(task_result=self._result), *self._args) if takes_context else self._args
 
@@ -140,11 +140,11 @@ class _Attempt:
             if self._ctx.retry_count < self._ctx.max_retries and not is_final:
                 return
             self._set(status=TaskResultStatus.FAILED, finished_at=datetime.now(UTC))
-        self._tell(task_finished)
+        self._send(task_finished.send_robust)  # a receiver's error is logged: it must not repeat the task
 
     def _set(self, **fields: Any) -> None:
         for name, value in fields.items():
             object.__setattr__(self._result, name, value)  # as Django's own backends do
 
-    def _tell(self, signal: Any) -> None:
-        signal.send(type(self._result.task.get_backend()), task_result=self._result)
+    def _send(self, send: Any) -> None:
+        send(type(self._result.task.get_backend()), task_result=self._result)

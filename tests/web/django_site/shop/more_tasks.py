@@ -33,5 +33,12 @@ def double(number: int) -> int:
 @task_finished.connect
 def look_at_result(task_result, **_) -> None:
     """Fail a task whose receivers do not get its result."""
-    if task_result.task.name == "sees":
-        assert task_result.return_value == [1, True, 8]
+    try:
+        assert task_result.task.name != "sees" or task_result.return_value == [1, True, 8]
+    except Exception as error:
+        raise SystemExit(1) from error  # other errors are only logged
+
+
+@task_finished.connect
+def broken_receiver(**_) -> None:
+    raise RuntimeError("a receiver's error fails no task")
