@@ -43,7 +43,11 @@ class Branching:
                 ended.append(each["name"])
             return value
 
-        return [*await asyncio.gather(*map(branch, item["items"])), ended]
+        try:
+            return [*await asyncio.gather(*map(branch, item["items"])), ended]
+        except StepFailed:
+            self.note("leaves_behind")
+            raise
 
     async def do_as_completed(self, item: Item) -> Any:
         """Return the results in the order of their coming."""

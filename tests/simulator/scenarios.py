@@ -375,7 +375,9 @@ class _Drawer:
                 together = (
                     "collect" if do == "collect" else "gather"
                 )  # a caught `gather` leaves a step behind
-                inner += ["series", "series", together, "first", "within"] * (depth == 0 and "." not in place)
+                inner += ["series", "series", "hold", together, "first", "within"] * (
+                    depth == 0 and "." not in place
+                )
                 if self.is_deep and depth == 0 and place.count(".") < 2:
                     inner += chance.choices([each for each in BRANCHING if each != "gather"], k=12)
                 count = 4 if do in ("pool", "window") else 2

@@ -104,7 +104,7 @@ async def effect(run: str, item: Item, epoch: int, names: list[str]) -> str:
     if "is_refused" in item:
         raise PermanentError("it cannot be done")
     if number <= item.get("failures", 0):
-        is_followed = "may_be_cut" not in item and number <= item.get("retries", 0)
+        is_followed = not item.keys() & {"may_be_cut", "may_restart"} and number <= item.get("retries", 0)
         history.note("try_fails", run, name=name, epoch=epoch, backoff=is_followed and item["backoff"])
         if "leaks" in item and Thread.current() is None:
             raise asyncio.CancelledError
@@ -300,6 +300,8 @@ class Interpreter(Cooperating):
 
         items = cut(item) if item.get("timeout") else item["items"]
         items = [each | {"depth": item.get("depth", 0) + 1} for each in items]
+        if item.get("at_once") and "backoff" in item:  # one's failure restarts the tries of the other
+            items = [each | {"may_restart": 1} for each in items]
 
         async def outer() -> list[Any]:
             if not item.get("at_once") or self.is_plain:

@@ -258,9 +258,31 @@ async def test_a_detour_is_no_change_of_code_and_is_undone(ff, how, undone, seco
     run = await ff.submit(holds_back, how)
     await ff.advance(seconds=seconds)
     history = await read_history(ff.backend, run.id, ff.clock.now_ms())
-    assert (await asyncio.to_thread(play, history, holds_back)).outcome == "goes_on"
+    verdict = await asyncio.to_thread(play, history, holds_back)
+    assert verdict.outcome == "goes_on", verdict.message
     await run.cancel()
     await ff.advance(minutes=5)
     assert sent == [undone]
     assert {each.execution.public_state for each in await read_members(ff.backend, run.id)} == {"completed"}
     assert not [line async for line in Client(ff.backend).run(run.id).log()]
+
+
+@app.task(retries=1, backoff="1s")
+async def listens(ctx: Context, asks_again: bool) -> list[str]:
+    inbox = ctx.inbox("chat")
+    try:
+        first = await inbox.get(timeout=60)
+    except SignalTimeout as late:
+        if asks_again:
+            await inbox.get()
+        raise RetryableError("too late") from late
+    return [first.value, (await inbox.get()).value]
+
+
+@pytest.mark.parametrize("asks_again", [False, True])
+async def test_an_inbox_gets_its_time_again_and_each_message_once(ff, asks_again) -> None:
+    run = await ff.submit(listens, asks_again)
+    await ff.advance(seconds=90)
+    for text in "ab":
+        await run.signal("chat", text)
+    assert await run.result() == ["a", "b"]

@@ -24,7 +24,7 @@ from flowfabric.contract.step import NOTE, StepDone, StepInfo, short_name
 from flowfabric.worker.attempt import Attempt, handled_error
 from flowfabric.worker.in_step import SCOPE
 from flowfabric.worker.journal import StoredJournal, tried_name
-from flowfabric.worker.step_records import is_budget_question, name_came, name_inside
+from flowfabric.worker.step_records import is_budget_question, name_came, name_given_up, name_inside
 from flowfabric.worker.steps import Steps, instantly
 from flowfabric.worker.task_output import TaskLog
 
@@ -127,12 +127,12 @@ def unique_name(steps: Steps, name: str) -> str:
 
 def watch_number(steps: Steps, plain: str, name: str) -> None:
     """Note a name of `ctx.unique_name`, and warn if a detour has used it: it has no arguments to compare."""
-    detours, kept = steps.failures.detours, steps.journal.kept
+    detours = steps.failures.detours
     if SCOPE.get() is not None:
         return
     if steps.failures.may_be_known_here:  # other branches keep their order
         detours.use(plain, name)
-    is_doubtful = name in detours and kept is not None and name in kept.steps and handled_error() is None
+    is_doubtful = name in detours and steps.journal.had(name) and handled_error() is None
     if is_doubtful and not detours.has_warned and not steps.run.is_past:
         detours.has_warned = True
         TaskLog(steps.run).warning(
@@ -174,6 +174,8 @@ def left_of(steps: Steps, *, are_waits: bool = False) -> list[str]:
         if step is None or not _is_handlers(step) or steps.was_requested(base) or name in steps.decided:
             continue
         is_optional = name in kept.after_failures or name_inside(name) in kept.steps
+        # It was cancelled while it was being stored, so this start may cancel it before it begins.
+        is_optional |= kept.steps.get(name_given_up(name, 1), step).number > step.number
         if (name in kept.waitpoints) is are_waits and not is_optional:
             found[base] = name  # of several tries the last one
     return sorted(found.values(), key=lambda name: kept.steps[name].number)

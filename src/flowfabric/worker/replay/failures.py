@@ -83,7 +83,7 @@ class Failures:
     def give(self, name: str) -> None:
         """Note that the current task gets a failure."""
         self.detours.fork(name)
-        if self._was_stored(name):
+        if self._journal.had(name):
             self._replayed[name] = len(self._sequencer.causes) + len(self._unsaved)
         self._open.append(failure := _OpenFailure(name, asyncio.current_task()))
         _KNOWN.set((*(each for each in _KNOWN.get() if each in self._open), failure))
@@ -131,7 +131,7 @@ class Failures:
         if self._unsaved:
             self.save(await self._journal.read())
         is_due = sequencer.expired or (self._saving is not None and not self._saving.done())
-        if is_due and not self._was_stored(before):
+        if is_due and not self._journal.had(before):
             await sequencer.store(None)
         sequencer.open_entries.clear()
 
@@ -159,17 +159,16 @@ class Failures:
         recovered = self._journal.recovered.intersection(self.together)
         groups = (self.together.get(name, (name,)) for name in names)
         again = {part for group in groups if group[0] not in recovered for part in group}
+        for inbox in self._run.steps.inboxes.values():
+            again.update(inbox.entries_from(again))
         notes = self.detours.notes(self._run.lease.lease_epoch, again, [*errors, error.__context__])
-        again -= {each.name for each in self._unsaved if not self._was_stored(each.name)}
+        again -= {each.name for each in self._unsaved if not self._journal.had(each.name)}
         if again or notes or self._cleanups:
             await self._journal.forget_failures(again, self._cleanups, notes)
 
-    def _was_stored(self, name: str) -> bool:
-        return self._journal.kept is not None and name in self._journal.kept.steps
-
     def _names_behind(self, errors: list[BaseException]) -> list[str]:
         """Return the names of the steps and waits that have raised these errors, and of all that followed the first."""
-        repeated = [(each.error, each.name) for each in self._unsaved if self._was_stored(each.name)]
+        repeated = [(each.error, each.name) for each in self._unsaved if self._journal.had(each.name)]
         causes = [*self._sequencer.causes, *repeated]
         expired = [cause for cause, _ in causes if isinstance(cause, Timer)] + self._sequencer.expired
         names = [each.name for each in errors if isinstance(each, StepFailed | SignalTimeout | TooLateAgain)]

@@ -471,7 +471,7 @@ class Sequencer:
 
     async def _give_late_turns(self) -> None:
         """Release stored events that were skipped and are requested now. Later starts have them first, too."""
-        while not self._expected and (waiter := self._next_waiter()) is not None and waiter.turn[0] == 0:
+        while not (self._expected or self._holds) and (waiter := self._next_waiter()) and waiter.turn[0] == 0:
             _release([each.released for each in self._pop_turn(waiter.turn)])
             await self._let_handler_run()
             await self._end_calls()
@@ -492,11 +492,13 @@ class Sequencer:
 
     async def _store_turn(self) -> None:
         """Store the steps that have finished, and release them."""
-        stored = await self._write(_pop_batch(self._unstored))
+        stored = await self._write(batch := _pop_batch(self._unstored))
         if self._countdown is not None:
             await self._countdown
         await self._end_calls()
-        await self._give_late_turns()
+        # A result that is read again is stored again, and has had its turn.
+        if self._waiters and not any(step and self._journal.had(step.name) for step, _ in batch):
+            await self._give_late_turns()
         if self._steps.running > len(stored):  # the next turn may follow at once
             self._let_handler_run()
         _release(stored)
