@@ -559,10 +559,11 @@ class Sequencer:
 def _pop_batch(writes: deque[_Write]) -> list[_Write]:
     batch: list[_Write] = []
     size = 0
-    while writes and len(batch) < BATCH_STEPS_MAX:
+    while writes:
         step = writes[0][0]
         size += len(step.payload.data) if step is not None else 0
-        if batch and size > BATCH_BYTES_MAX:
+        # A waiter without a step stays with the failure before it, which has no other way into its turn.
+        if step is not None and batch and (size > BATCH_BYTES_MAX or len(batch) >= BATCH_STEPS_MAX):
             break
         batch.append(writes.popleft())
     return batch
