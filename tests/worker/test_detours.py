@@ -6,15 +6,26 @@ import asyncio
 import contextlib
 import os
 import random
+import sys
 from collections import Counter
 
 import pytest
 
-from flowfabric import App, Client, Context, RetryableError, SignalTimeout, StepFailed, SyncContext
+from flowfabric import (
+    App,
+    Client,
+    Context,
+    PermanentError,
+    RetryableError,
+    SignalTimeout,
+    StepFailed,
+    SyncContext,
+)
 from flowfabric.worker.history import read_history
 from flowfabric.worker.history_check import play
 from flowfabric.worker.journal import read_members
 
+SEEDS = range(int(os.environ.get("FLOWFABRIC_DETOUR_SEEDS", "8")))
 app = App("detours")
 sent: list[str] = []
 
@@ -216,7 +227,7 @@ BATCHES = {
     ),
     "a late request follows a cancel": draw_batch(244),
     "the replay outlasts a limit": draw_batch(407),
-    **{str(seed): draw_batch(seed) for seed in range(int(os.environ.get("FLOWFABRIC_DETOUR_SEEDS", "8")))},
+    **{str(seed): draw_batch(seed) for seed in SEEDS},
 }
 
 
@@ -286,3 +297,69 @@ async def test_an_inbox_gets_its_time_again_and_each_message_once(ff, asks_again
     for text in "ab":
         await run.signal("chat", text)
     assert await run.result() == ["a", "b"]
+
+
+@app.task
+async def notify_slowly(ctx: Context, text: str) -> str:
+    await ctx.sleep("queue", 3)
+    sent.append(text)
+    return text
+
+
+async def say_in_any_way(ctx: Context, how: str, text: str) -> None:
+    label, found = "tick", None
+    while how == "poll" and label == "tick":
+        label, found = await ctx.first(ctx.unique_name(text), done=ctx.call(notify_slowly, text), tick=2)
+    found = found or await (ctx.call(notify_slowly, text) if how == "slow" else say(ctx, how, text))
+    if found != text:
+        raise PermanentError(f"{text} has got {found}")
+
+
+@app.task(retries=25, backoff="1s")
+async def cleans_up(ctx: Context, items: list[tuple[str, str, int, str]], shape: str, raises: str) -> None:
+    """An item may report its failure (r), let it pass (x), and call in a `finally` block (f)."""
+    errors, slots = [], asyncio.Semaphore(9 if shape == "gather" else 2)
+
+    async def one(number: int, how: str, trouble: str, times: int, habits: str) -> None:
+        async with slots:
+            try:
+                await work(ctx, trouble, f"work {number}", times)
+                await say_in_any_way(ctx, how, f"ok {number}")
+            except (StepFailed, TimeoutError, ExceptionGroup) as error:
+                errors.append(error)
+                if "r" in habits:
+                    await say_in_any_way(ctx, how, f"failed {number}")
+                if "x" in habits:
+                    raise
+            finally:
+                if "f" in habits and not isinstance(sys.exception(), asyncio.CancelledError):
+                    await say_in_any_way(ctx, how, f"end {number}")
+
+    branches = (one(number, *item) for number, item in enumerate(items))
+    if shape == "series":
+        for branch in branches:
+            await branch
+    elif shape == "group":
+        async with asyncio.TaskGroup() as group:
+            for branch in branches:
+                group.create_task(branch)
+    else:
+        await asyncio.gather(*branches)
+    if errors:
+        causes = {"all": ExceptionGroup("items", errors), "first": errors[0], "last": errors[-1]}
+        raise RetryableError("some have failed") from causes[raises]
+    await ctx.sleep("rest", 1)
+
+
+@pytest.mark.parametrize("seed", sorted({*SEEDS, 137, 199, 212, 526, 710}))
+async def test_branches_that_clean_up_get_their_own_results_once(ff, seed) -> None:
+    draw = random.Random(seed).choice
+    hows = [draw(["call", "call", "map", "slow", "poll", "slow", "branch"]) for _ in range(2)]
+    items = [
+        (draw(hows), draw(TROUBLES[:-2]), draw([0, 1, 1, 2]), draw(["", "r", "f", "rf", "rx", "x"]))
+        for _ in range(draw([2, 3, 4]))
+    ]
+    shape, raises = draw(["series", "series", "pairs", "gather", "group"]), draw(["all", "first", "last"])
+    assert await finish(ff, cleans_up, items, shape, raises) == (None, [])
+    assert {f"ok {number}" for number in range(len(items))} <= {*sent}
+    assert len(sent) == len({*sent})

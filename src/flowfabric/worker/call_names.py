@@ -32,6 +32,8 @@ class CallNames:
         """The calls that others have taken up, by the names of the entries that say so."""
         self.in_use: set[str] = set()
         """The names of numbered calls that are under way or have ended."""
+        self.borrowed: set[str] = set()
+        """Names that calls have found by their arguments. They do not use up a number."""
         self._lowest: dict[str, int] = {}
         """By name: all lower numbers are taken."""
         self.formerly: dict[str, Sequence[str]] = {}
@@ -60,9 +62,9 @@ class CallNames:
             number += 1
         self._lowest[name] = number
         while (
-            (found := _with_number(name, number)) in self._requested
-            or found in self._taken
+            (found := _with_number(name, number)) in self._taken
             or found in besides
+            or (found in self._requested and found not in self.borrowed)
         ):
             number += 1
         return found

@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from flowfabric.client.submittable import Submittable
+from flowfabric.contract.errors import Refused
 from flowfabric.contract.flow_graph import FlowMember, digest_of, namings
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.relations import JOIN
@@ -54,6 +55,7 @@ async def call_by_name(
         known = detours.find_call((plain, *formerly), numbers, digests, steps.calls.in_use)
         if known is not None:
             is_other = True
+            steps.calls.borrowed.add(known)
         else:
             first = await _first_arguments(steps, name, former_names)
             if name in steps.calls.in_use or (first and first not in digests()):
@@ -74,6 +76,8 @@ async def call_by_name(
         if not used or used not in steps.names:
             steps.calls.free(number)
             steps.calls.in_use.discard(used)
+            if use is not None and isinstance(error, Refused) and not steps.sequencer.is_ending:
+                use.digest = ""  # the next call gets its name
             if used and steps.is_given_up_by(error):
                 steps.calls.given_up.setdefault((plain, digests()[0]), {})[used] = error
             if not is_other and steps.is_given_up_by(error):

@@ -17,6 +17,7 @@ from flowfabric.contract.payloads import Payload
 from flowfabric.contract.step import NOTE, StepDone
 from flowfabric.worker.attempt import handled_error
 from flowfabric.worker.journal import DETOUR, Journal
+from flowfabric.worker.replay.sequencer import Sequencer
 
 USES_PER_NOTE: Final = 500
 """So many fit into one entry, also with the longest names."""
@@ -57,8 +58,9 @@ class _Earlier:
 class Detours:
     """The numbered names of one start of a handler."""
 
-    def __init__(self, journal: Journal) -> None:
+    def __init__(self, journal: Journal, sequencer: Sequencer) -> None:
         self._journal: Final = journal
+        self._sequencer: Final = sequencer
         self._numbers: Final[set[str]] = set()
         self._uses: Final[list[tuple[Use, BaseException | None]]] = []
         """Since the first error, each with the exception that was being handled."""
@@ -82,6 +84,10 @@ class Detours:
 
     def use(self, plain: str, number: str) -> Use | None:
         """Note that the handler takes a numbered name. None before any error: digests take time."""
+        if (
+            self._sequencer.is_ending
+        ):  # a branch that is left behind begins nothing, and may get another one's number
+            return None
         use, handled = Use(plain, number, number not in self._numbers), handled_error()
         self._numbers.add(number)
         if handled is None and not self._forks and not self._uses:

@@ -19,7 +19,7 @@ from flowfabric.worker.journal import Journal, StoredJournal
 from flowfabric.worker.raised import failure_behind
 from flowfabric.worker.replay.detours import Detours
 from flowfabric.worker.replay.sequencer import Sequencer
-from flowfabric.worker.replay.timers import Timer, timer_behind
+from flowfabric.worker.replay.timers import EXPIRED, Timer, timer_behind
 from flowfabric.worker.step_records import StepFailed, TooLateAgain, is_given_up
 
 
@@ -52,7 +52,7 @@ class Failures:
         self._run: Attempt = run
         self._journal: Journal = journal
         self._sequencer: Sequencer = sequencer
-        self.detours: Detours = Detours(journal)
+        self.detours: Detours = Detours(journal, sequencer)
         self._unsaved: list[_UnsavedFailure] = []
         self._saving: asyncio.Future[None] | None = None
         """Done when the last one is stored."""
@@ -176,7 +176,12 @@ class Failures:
         since = next((at for at, (cause, _) in enumerate(causes) if id(cause) in behind), len(causes))
         last_tries = (self.together.get(name, (name,))[-1] for name in names)
         replayed = min((self._replayed[name] for name in last_tries if name in self._replayed), default=since)
-        names += [name for cause, name in causes[replayed:since] if not isinstance(cause, StepFailed)]
+        # Timers share entries. Earlier ones of a forgotten entry take their cancels along.
+        entries = {name for _, name in causes[min(replayed, since) :] if name.startswith(EXPIRED)}
+        first = next((at for at, (_, name) in enumerate(causes) if name in entries), since)
+        names += [
+            name for cause, name in causes[min(first, replayed) : since] if not isinstance(cause, StepFailed)
+        ]
         return names + [name for _, name in causes[since:]]
 
 

@@ -509,6 +509,7 @@ class Sequencer:
         if self.expired:
             entry = entry_of(f"{self._run.lease.lease_epoch}.{next(self._tickets)}", self.expired)
             self.causes += [(timer, entry.name) for timer in self.expired]
+            self.causes += [(self.expired[-1], step.name) for step in steps if is_given_up(step.name)]
             self.open_entries.append(entry.name)
             steps.insert(0, entry)
         try:
