@@ -180,7 +180,20 @@ async def keeps_its_way(ctx: Context) -> str:
 
 
 async def test_calls_before_the_failure_keep_their_numbers_with_any_arguments(ff) -> None:
-    assert await finish(ff, keeps_its_way) == ("attempt 0", [])
+    result, (warning,) = await finish(ff, keeps_its_way)
+    assert result == "attempt 0" and "now gets another `text`" in warning
+
+
+@app.task(retries=1)
+def is_mended(ctx: SyncContext) -> None:
+    for text in "abc" if ctx.retry_count else "bc":
+        ctx.call(notify, text)
+    ctx.step("end", lambda: 1 / ctx.retry_count)
+
+
+async def test_a_retry_that_moves_the_numbers_of_stored_calls_is_warned_of(ff) -> None:
+    _, (warning,) = await finish(ff, is_mended)
+    assert warning.startswith("'notify (2)' was called before")
 
 
 @app.task(retries=3)

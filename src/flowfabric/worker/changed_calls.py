@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, cast
 
 import msgspec
@@ -14,11 +14,13 @@ from flowfabric.contract.execution import ExecutionReadContext, ExecutionReadInf
 from flowfabric.contract.flow_graph import FlowMember, call_id, member_id, namings
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
+from flowfabric.contract.states import PublicState
 from flowfabric.contract.transient import suppress_refusal
 from flowfabric.payloads.files import describe_files
 from flowfabric.worker.changed_steps import is_stored, known_name
 from flowfabric.worker.step_records import name_first_arguments
 from flowfabric.worker.steps import Steps, instantly
+from flowfabric.worker.task_output import TaskLog
 
 AT_ONCE: Final = 64
 _OTHER_WORK: Final = "other work"
@@ -58,7 +60,41 @@ async def _find_called(steps: Steps, names: Sequence[str]) -> set[str]:
     return found
 
 
-async def find_change(steps: Steps, members: Sequence[FlowMember], child_id: ExecutionId) -> str:
+async def check_last_stored(
+    steps: Steps, plain: str, name: str, members: Callable[[], Sequence[FlowMember]]
+) -> None:
+    """Warn if a retry makes the last stored call of a task with other arguments.
+
+    That one shows it, too, when new code has moved the numbers of earlier calls. Comparing all would cost a read each.
+    """
+    run, kept = steps.run, steps.journal.kept
+    if kept is None or run.is_past or name not in kept.steps or name in kept.undone:
+        return
+    if steps.calls.next_free(plain) in kept.steps or len(found := members()) > 1:
+        return
+    child_id = call_id(run.lease.execution_id, kept.calls_since_ms, name)
+
+    async def compare() -> None:
+        with suppress_refusal():  # retention has removed it
+            info = await run.reads.execution.read_info(ExecutionReadInfo(execution_id=child_id))
+            if info.public_state is PublicState.COMPLETED:  # else the result may be that of a second run
+                await warn_if_changed(steps, name, found, child_id)
+
+    with steps.sequencer.hold():
+        await instantly(run, compare())
+
+
+async def warn_if_changed(
+    steps: Steps, name: str, members: Sequence[FlowMember], child_id: ExecutionId
+) -> None:
+    """Warn in the run's log if a call differs from its run."""
+    if change := await _find_change(steps, members, child_id):
+        TaskLog(steps.run).warning(
+            f"{describe_change(name, change)}. The task gets the result for the former ones"
+        )
+
+
+async def _find_change(steps: Steps, members: Sequence[FlowMember], child_id: ExecutionId) -> str:
     """Name the difference between a call and its run; empty if only tasks have new names."""
     found = [
         await _compare(steps.run.reads, each, child_id) for each in namings(members, steps.calls.formerly)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -18,7 +18,7 @@ from flowfabric.contract.step import NOTE, StepDone
 from flowfabric.payloads.files import describe_files, has_files
 from flowfabric.worker.call_names import usable
 from flowfabric.worker.calls import Members, call
-from flowfabric.worker.changed_calls import known_call
+from flowfabric.worker.changed_calls import check_last_stored, known_call
 from flowfabric.worker.changed_steps import is_stored, known_name, unique_name
 from flowfabric.worker.in_step import is_in_step
 from flowfabric.worker.step_records import (
@@ -49,7 +49,7 @@ async def call_by_name(
     number, detours = unique_name(steps, plain), steps.failures.detours
     numbers = [each + number.removeprefix(plain) for each in (plain, *formerly)]
     name, *former_names = detours.new_names(numbers)
-    digests = cache(partial(_digests, steps, members, is_workflow=is_workflow))
+    digests = partial(_digests, steps, members, is_workflow=is_workflow)
     use, is_other, used = detours.use(plain, number), False, ""
     try:
         known = detours.find_call((plain, *formerly), numbers, digests, steps.calls.in_use)
@@ -71,6 +71,8 @@ async def call_by_name(
         if use is not None:
             use.digest, use.call = digests()[0], known
         steps.calls.in_use.add(used := known)
+        if not is_other and not steps.run.is_resumed:
+            await check_last_stored(steps, plain, known, members)
         return await call(steps, known, members, task, answer)
     except BaseException as error:
         if not used or used not in steps.names:
