@@ -9,7 +9,7 @@ from typing import Any, Final, cast
 import msgspec
 
 from flowfabric.contract.backend import Stores
-from flowfabric.contract.errors import Refused
+from flowfabric.contract.errors import PayloadTooLarge, Refused
 from flowfabric.contract.execution import ExecutionReadContext, ExecutionReadInfo
 from flowfabric.contract.flow_graph import FlowMember, call_id, member_id, namings
 from flowfabric.contract.ids import ExecutionId
@@ -17,6 +17,7 @@ from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.transient import suppress_refusal
 from flowfabric.payloads.files import describe_files
+from flowfabric.payloads.reading import KeyMissing, ValueMissing
 from flowfabric.worker.changed_steps import is_stored, known_name
 from flowfabric.worker.step_records import name_first_arguments
 from flowfabric.worker.steps import Steps, instantly
@@ -120,6 +121,8 @@ async def _compare(stores: Stores, members: Sequence[FlowMember], child_id: Exec
         ids = [child_id if is_alone else member_id(child_id, member.name) for member in some]
         reads = (stores.execution.read_context(ExecutionReadContext(execution_id=each)) for each in ids)
         for member, before in zip(some, await asyncio.gather(*reads, return_exceptions=True), strict=True):
+            if isinstance(before, PayloadTooLarge | KeyMissing | ValueMissing):  # it cannot be compared
+                continue
             if isinstance(before, Refused):
                 return f"{_OTHER_WORK}: {member.name} is new"
             if isinstance(before, BaseException):

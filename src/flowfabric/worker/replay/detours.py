@@ -84,20 +84,18 @@ class Detours:
 
     def use(self, plain: str, number: str) -> Use | None:
         """Note that the handler takes a numbered name. None before any error: digests take time."""
-        if (
-            self._sequencer.is_ending
-        ):  # a branch that is left behind begins nothing, and may get another one's number
-            return None
-        use, handled = Use(plain, number, number not in self._numbers), handled_error()
+        is_first, handled = number not in self._numbers, handled_error()
         self._numbers.add(number)
         if handled is None and not self._forks and not self._uses:
             return None
-        self._uses.append((use, handled))
+        if self._sequencer.is_ending:  # a leftover branch begins nothing, and may get another one's number
+            return None
+        self._uses.append((use := Use(plain, number, is_first), handled))
         return use
 
     def new_names(self, numbers: Sequence[str]) -> Sequence[str]:
         """Return a call's numbered name and its former ones, marked if a detour has used any of them."""
-        times = sum(self._earlier.times[number] for number in numbers)
+        times = self._earlier.times and sum(self._earlier.times[number] for number in numbers)
         return [f"{number} (retry {times})" for number in numbers] if times else numbers
 
     def find_call(
