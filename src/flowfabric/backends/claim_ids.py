@@ -6,11 +6,14 @@ something. What must stay true: no lease is both an answer and handed back.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 from weakref import WeakValueDictionary
 
-from flowfabric.contract.lease import Lease, LeaseClaim
+from flowfabric.contract.errors import OutcomeUnknown
+from flowfabric.contract.lease import Lease, LeaseClaim, LeaseRelease
+from flowfabric.contract.transient import TRANSIENT
 
 
 class _ClaimId:
@@ -52,6 +55,22 @@ class Asking:
                 left.append(lease)
             holders.discard(self._number)
         return tuple(left)
+
+    async def hand_back(
+        self, leases: Iterable[Lease], release: Callable[[LeaseRelease], Awaitable[object]]
+    ) -> None:
+        """Give leases up and release them. One that is certainly not released is free for a repetition again."""
+
+        async def release_one(lease: Lease) -> None:
+            try:
+                await release(LeaseRelease.unheard(lease))
+            except TRANSIENT as error:
+                if not isinstance(error, OutcomeUnknown):
+                    self._claim_id.holders.pop(lease.lease_id, None)
+
+        # One release at a time: a second one might succeed after the first has failed.
+        held = [lease for lease in leases if self._claim_id.holders.get(lease.lease_id, True)]
+        await asyncio.gather(*map(release_one, self.give_up(held)))
 
 
 class ClaimIds:

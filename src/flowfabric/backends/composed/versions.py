@@ -25,7 +25,7 @@ from flowfabric.contract.errors import ExecutionNotFound, FlowFabricError, Outco
 from flowfabric.contract.execution import ExecutionDefinition, ExecutionList
 from flowfabric.contract.execution_lists import LIVE
 from flowfabric.contract.ids import ExecutionId, Kind, LeaseId, Namespace, WorkerInstance
-from flowfabric.contract.lease import Lease, LeaseClaim, LeaseRelease, LeasesClaimed
+from flowfabric.contract.lease import Lease, LeaseClaim, LeasesClaimed
 from flowfabric.contract.limit import BOOK_LANE, book_id, book_of
 from flowfabric.contract.states import OwnershipState
 from flowfabric.contract.transient import suppress_refusal
@@ -114,8 +114,7 @@ class Versions:
         except asyncio.CancelledError:
             with suppress(FlowFabricError, TimeoutError):
                 async with within(HAND_BACK_WITHIN_S):
-                    unheard = map(LeaseRelease.unheard, asking.give_up(await sorting))
-                    await asyncio.gather(*map(self._decided.stores["lease"].release, unheard))
+                    await asking.hand_back(await sorting, self._decided.stores["lease"].release)
             raise
 
     async def _place(self, leases: Sequence[Lease], version: str) -> Sequence[Lease]:

@@ -35,7 +35,7 @@ from flowfabric.contract import limits
 from flowfabric.contract.errors import FlowFabricError
 from flowfabric.contract.gates import GATE
 from flowfabric.contract.ids import ExecutionId
-from flowfabric.contract.lease import NO_KIND, Lease, LeaseClaim, LeaseRelease, LeasesClaimed
+from flowfabric.contract.lease import NO_KIND, Lease, LeaseClaim, LeasesClaimed
 from flowfabric.contract.limit import Held, Need
 from flowfabric.deadlines import within
 from flowfabric.rules import admission as rules, limit_lines
@@ -192,8 +192,9 @@ class Admission:
         except asyncio.CancelledError:
             with suppress(FlowFabricError, TimeoutError):
                 async with within(HANDED_BACK_WITHIN_S):
-                    unheard = map(LeaseRelease.unheard, asking.give_up(await (finishing or finish())))
-                    await asyncio.gather(*map(self._decided.stores["lease"].release, unheard))
+                    await asking.hand_back(
+                        await (finishing or finish()), self._decided.stores["lease"].release
+                    )
             raise
 
     # Admitting ----------------------------------------------------------------------------------------------------
