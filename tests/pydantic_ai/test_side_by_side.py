@@ -116,22 +116,23 @@ async def test_each_run_gets_its_own_answer_from_outside(ff) -> None:
 
 
 @app.task(retries=1)
-async def apologises(ctx: Context) -> list[str]:
+async def apologises(ctx: Context, way: str) -> list[str]:
     found = []
     try:
         await ctx.step("research", lambda: 1 / ctx.retry_count)
-        found.append(await writer.run("findings"))
+        found.append(await WAYS[way]("findings", 0))
     except Exception:
-        await writer.run("an apology")
+        await WAYS[way]("an apology", 0)
         raise
     finally:
-        found.append(await writer.run("the bill"))
+        found.append(await WAYS[way]("the bill", 0))
     await ctx.sleep("rest", 1)
     return [each.output for each in found]
 
 
-async def test_a_retry_does_not_get_the_answer_of_an_except_block(ff) -> None:
-    run = await ff.submit(apologises)
+@pytest.mark.parametrize("way", WAYS)
+async def test_a_retry_does_not_get_the_answer_of_an_except_block(ff, way) -> None:
+    run = await ff.submit(apologises, way)
     assert await run.result() == ["on findings", "on the bill"]
     assert paid == ["an apology", "the bill", "findings"]
     assert not [line async for line in Client(ff.backend).run(run.id).log()]

@@ -376,3 +376,45 @@ async def test_branches_that_clean_up_get_their_own_results_once(ff, seed) -> No
     assert await finish(ff, cleans_up, items, shape, raises) == (None, [])
     assert {f"ok {number}" for number in range(len(items))} <= {*sent}
     assert len(sent) == len({*sent})
+
+
+@app.task(retries=2)
+async def maps_the_good_ones(ctx: Context, failures: list[int], texts: str) -> list[str]:
+    works = (work(ctx, "step", f"work {number}", times) for number, times in enumerate(failures))
+    errors = await asyncio.gather(*works, return_exceptions=True)
+    found = await ctx.map(notify, [text for text, error in zip(texts, errors, strict=True) if not error])
+    if any(errors):
+        raise ExceptionGroup("items", [*filter(None, errors)])
+    await ctx.sleep("rest", 1)
+    return found
+
+
+@pytest.mark.parametrize("texts", ["abcd", "aaba"])
+@pytest.mark.parametrize("failures", [[1, 0, 0, 0], [0, 2, 1, 0], [2, 0, 2, 0], [1, 1, 1, 1]])
+async def test_a_map_that_gains_items_runs_only_the_new_ones(ff, failures, texts, monkeypatch) -> None:
+    monkeypatch.setattr("flowfabric.worker.replay.detours.NOTE_BYTES", 1)
+    assert await finish(ff, maps_the_good_ones, failures, texts) == ([*texts], [])
+    assert sorted(sent) == sorted(texts)
+
+
+@app.task
+async def notify_if_mended(text: str) -> str:
+    sent.append(text)
+    if text == "b" and sent.count("b") < 3:
+        raise ConnectionError
+    return text
+
+
+@app.task(retries=5)
+async def maps_with_failures(ctx: Context) -> list[str]:
+    (error,) = await asyncio.gather(work(ctx, "step"), return_exceptions=True)
+    try:
+        return await ctx.map(notify_if_mended, "bc" if error else "abc")
+    finally:
+        if error and isinstance(sys.exception(), StepFailed):
+            raise error
+
+
+async def test_the_new_items_of_a_map_run_although_an_earlier_one_fails(ff) -> None:
+    assert await finish(ff, maps_with_failures) == ([*"abc"], [])
+    assert [sorted(sent[:2]), sent[2:]] == [[*"bc"], [*"bab"]]

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import hashlib
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -26,6 +28,9 @@ from flowfabric.worker.step_records import (
     name_taken_up,
 )
 from flowfabric.worker.steps import Steps
+
+MAP: Final = "map:"
+"""Begins the name of a `map`."""
 
 
 async def call_by_name(
@@ -70,6 +75,7 @@ async def call_by_name(
                 is_other, known = True, same
         if use is not None:
             use.digest, use.call = digests()[0], known
+            use.items = _item_digests(members) if plain.startswith(MAP) else ()
         steps.calls.in_use.add(used := known)
         if not is_other and not steps.run.is_resumed:
             await check_last_stored(steps, plain, known, members)
@@ -98,9 +104,33 @@ async def name_submitted(steps: Steps, names: Sequence[str], member: FlowMember,
 
     use, new = detours.use(names[0], names[0]), detours.new_names(names)
     known = detours.find_call(names, names, digests, ()) or await known_call(steps, new[0], new[1:])
-    if use is not None:
+    if use is not None and known not in steps.names:  # a second use of the name fails
         use.digest, use.call = digests()[0], known
     return known
+
+
+def split_map(steps: Steps, names: Sequence[str], members: Members) -> list[Sequence[int]]:
+    """Group the positions of a map's items: one group for each map of a detour that it contains, and one for the rest.
+
+    Empty without such maps. A retry often adds the items that had failed, and the others must not run twice.
+    """
+    suffix = steps.calls.next_free(names[0]).removeprefix(names[0])
+    earlier = steps.failures.detours.find_maps(names, [name + suffix for name in names], steps.calls.in_use)
+    places = defaultdict[str, deque[int]](deque)
+    for at, digest in enumerate(_item_digests(members) if earlier else ()):
+        places[digest].append(at)
+    groups: list[Sequence[int]] = [
+        [places[digest].popleft() for digest in items]
+        for items in earlier
+        if all(len(places[digest]) >= count for digest, count in Counter(items).items())
+    ]
+    rest = sorted(at for left in places.values() for at in left)
+    return [*groups, rest] if rest else groups
+
+
+def _item_digests(members: Members) -> tuple[str, ...]:
+    inputs = (_with_described_files(each).input.data for each in members() if not each.is_flow)
+    return tuple(hashlib.sha256(data).hexdigest()[:16] for data in inputs)
 
 
 def _digests(steps: Steps, members: Members, *, is_workflow: bool) -> list[str]:

@@ -77,11 +77,14 @@ class NamesByInput:
         """Take the name that an earlier start gave this input, or else the next free one."""
         free, variants = self._free[place], self._variants[place, digest.partition(" ")[0]]
         fitting = variants if len(variants) == 1 else {digest}
-        known = next((name for name in free if free[name] in fitting), None)
+        detours = self._steps.failures.detours
+        fit = (
+            name for name in free if free[name] == digest or (free[name] in fitting and name not in detours)
+        )
+        known = next(fit, None)
         self._has_matched |= known is not None
         if known is None and self._expects_owners(place):
             await self._wait_for_owners(place)
-        detours = self._steps.failures.detours
         of_detours = {name for name in free if name in detours} if known is None else ()
         name = unique_name(
             self._steps, self._steps.calls.next_free(place, of_detours) if of_detours else known or place

@@ -19,8 +19,8 @@ from flowfabric.worker.attempt import handled_error
 from flowfabric.worker.journal import DETOUR, Journal
 from flowfabric.worker.replay.sequencer import Sequencer
 
-USES_PER_NOTE: Final = 500
-"""So many fit into one entry, also with the longest names."""
+NOTE_BYTES: Final = 256 * 1024
+"""A further entry begins after so many."""
 
 
 class Use(msgspec.Struct, array_like=True):
@@ -34,6 +34,8 @@ class Use(msgspec.Struct, array_like=True):
     digest: str = ""
     call: str = ""
     """The name under which the run has the call with that digest."""
+    items: tuple[str, ...] = ()
+    """Short digests of the items of a `map`."""
 
 
 class _Earlier:
@@ -68,6 +70,7 @@ class Detours:
         """By the names of failures, timeouts and cancels: the number of uses before."""
         self._reached: Final[dict[tuple[str, str], list[str]]] = {}
         """By plain name and digest: the calls of the detours that the handler has come to."""
+        self._maps: Final[list[Use]] = []
         self.has_warned: bool = False
 
     @cached_property
@@ -106,13 +109,25 @@ class Detours:
         in_use: Container[str],
     ) -> str | None:
         """Return the name of a call that a detour has made with the same arguments."""
+        self._reach(numbers)
+        keys = [(plain, digest) for digest in digests() for plain in plains] if self._reached else ()
+        return next((call for key in keys for call in self._reached.get(key, ()) if call not in in_use), None)
+
+    def find_maps(
+        self, plains: Sequence[str], numbers: Sequence[str], in_use: Container[str]
+    ) -> list[Sequence[str]]:
+        """Return the items of the detours' maps of a task, the largest first."""
+        self._reach(numbers)
+        found = {use.call: use.items for use in self._maps if use.plain in plains and use.call not in in_use}
+        return sorted(found.values(), key=len, reverse=True)
+
+    def _reach(self, numbers: Sequence[str]) -> None:
         for number in numbers:
             for group in self._earlier.ahead.pop(number, ()):
                 for use in group:
                     self._reached.setdefault((use.plain, use.digest), []).append(use.call)
+                self._maps.extend(use for use in group if use.items)
                 group.clear()
-        keys = [(plain, digest) for digest in digests() for plain in plains] if self._reached else ()
-        return next((call for key in keys for call in self._reached.get(key, ()) if call not in in_use), None)
 
     def notes(
         self, epoch: int, forgotten: Iterable[str], errors: Sequence[BaseException | None]
@@ -124,10 +139,11 @@ class Detours:
         uses = [use for use, _ in self._uses[min(starts) :]] if starts else []
         if all((use.call or use.number) in self._earlier.calls for use in uses):
             return []
+        notes, size = defaultdict[int, list[Use]](list), 0
+        for use in uses:
+            notes[size // NOTE_BYTES].append(use)
+            size += len(msgspec.json.encode(use))
         return [
-            StepDone(
-                name=f"{DETOUR}{epoch}.{at}",
-                payload=Payload(msgspec.json.encode(uses[at : at + USES_PER_NOTE]), NOTE),
-            )
-            for at in range(0, len(uses), USES_PER_NOTE)
+            StepDone(name=f"{DETOUR}{epoch}.{number}", payload=Payload(msgspec.json.encode(note), NOTE))
+            for number, note in notes.items()
         ]

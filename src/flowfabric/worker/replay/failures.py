@@ -130,8 +130,9 @@ class Failures:
         sequencer = self._sequencer
         if self._unsaved:
             self.save(await self._journal.read())
-        is_due = sequencer.expired or (self._saving is not None and not self._saving.done())
-        if is_due and not self._journal.had(before):
+        if sequencer.expired or (self._saving is not None and not self._saving.done()):
+            if self._journal.had(before):
+                return
             await sequencer.store(None)
         sequencer.open_entries.clear()
 
