@@ -176,6 +176,7 @@ def left_of(steps: Steps, *, are_waits: bool = False) -> list[str]:
         is_optional = name in kept.after_failures or name_inside(name) in kept.steps
         # It was cancelled while it was being stored, so this start may cancel it before it begins.
         is_optional |= kept.steps.get(name_given_up(name, 1), step).number > step.number
+        is_optional |= name.startswith("first of ") and name.endswith(": at once")  # no work was done for it
         if (name in kept.waitpoints) is are_waits and not is_optional:
             found[base] = name  # of several tries the last one
     return sorted(found.values(), key=lambda name: kept.steps[name].number)

@@ -161,7 +161,7 @@ class Failures:
         groups = (self.together.get(name, (name,)) for name in names)
         again = {part for group in groups if group[0] not in recovered for part in group}
         for inbox in self._run.steps.inboxes.values():
-            again.update(inbox.entries_from(again))
+            again.update(inbox._entries_from(again))
         notes = self.detours.notes(self._run.lease.lease_epoch, again, [*errors, error.__context__])
         again -= {each.name for each in self._unsaved if not self._journal.had(each.name)}
         if again or notes or self._cleanups:
