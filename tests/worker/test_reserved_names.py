@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from flowfabric import App, Context, TaskFailed
+from flowfabric import App, Context, PermanentError, TaskFailed
 from flowfabric.worker import numbered_calls
 
 app = App("names")
@@ -80,3 +80,98 @@ async def test_a_wait_that_is_named_like_a_call_gets_a_warning(ff, how, caplog) 
 async def test_a_name_that_is_no_unicode_is_refused(ff) -> None:
     with pytest.raises(TaskFailed, match="name is not valid Unicode"):
         await (await ff.submit(named, how="step")).result()
+
+
+LIKE_TRIES = [
+    ["one", "two"],
+    ["acme: pause billing", "acme: pause mail"],
+    ["acme", "acme: try the card"],
+    ["draft: try 1", "draft: try 2"],
+    ["draft", "draft: try 2"],
+]
+
+
+def take_back(name: str) -> None:
+    done.append(f"undo {name}")
+
+
+@app.task
+async def in_turn(ctx: Context, names: list[str], is_flaky: bool) -> None:
+    """Only the second step can be undone, and its first try may fail."""
+    await ctx.step(names[0], done.append, "first")
+
+    def second() -> str:
+        if is_flaky and done[-1] != "flaky":
+            done.append("flaky")
+            raise ConnectionError
+        done.append("second")
+        return str(done.count("second"))
+
+    await ctx.undo(names[1], take_back, await ctx.using(retries=1).step(names[1], second))
+    raise PermanentError("no")
+
+
+@pytest.mark.parametrize("is_flaky", [False, True])
+@pytest.mark.parametrize("names", LIKE_TRIES, ids=str)
+async def test_a_rerun_repeats_only_the_undone_step(ff, names, is_flaky) -> None:
+    run = await ff.submit(in_turn, names=names, is_flaky=is_flaky)
+    await ff.advance(minutes=5)
+    await ff.client.run(run.id).rerun()
+    await ff.advance(minutes=5)
+    assert [each for each in done if each != "flaky"] == ["first", "second", "undo 1", "second", "undo 2"]
+
+
+@app.task
+async def nested(ctx: Context, names: list[str]) -> list[str]:
+    async def agent(text: str) -> str:
+        return await ctx.step(ctx.unique_name("ask"), str, text)
+
+    first = await ctx.step(names[0], agent, "first")
+    await ctx.sleep("think", 60)
+    return [first, await ctx.step(names[1], agent, "second")]
+
+
+@pytest.mark.parametrize("names", LIKE_TRIES, ids=str)
+async def test_steps_do_not_share_their_inner_ones(ff, names, caplog) -> None:
+    assert await (await ff.submit(nested, names=names)).result() == ["first", "second"]
+    assert caplog.messages == []
+
+
+@app.task(retries=1)
+async def writes(ctx: Context, names: list[str]) -> None:
+    for name in names:
+        await ctx.step(name, ctx.stream, name)
+    if not ctx.retry_count:
+        raise ConnectionError
+    await ctx.stream("end")
+
+
+@pytest.mark.parametrize("names", [*LIKE_TRIES, ["acme: try " + "x" * 400]], ids=lambda names: names[0][:20])
+async def test_the_output_of_each_step_is_kept(ff, names) -> None:
+    run = await ff.submit(writes, names=names)
+    await run.result()
+    read = ff.client.run(run.id)
+    *_, last = [frame async for frame in read.stream()]
+    assert [frame.value for frame in await read.kept_frames(last)] == names
+
+
+@app.task
+async def single(ctx: Context, name: str) -> None:
+    await ctx.step("order", int)
+    await ctx.step(name, int)
+
+
+OURS = [
+    "begun anew",
+    "time passed: 3",
+    "frames written: 2",
+    "to undo: it",
+    "order: given up",
+    "order: inside",
+]
+
+
+@pytest.mark.parametrize("name", [*OURS, "photo: inside", "time: passed"])
+async def test_a_step_that_is_named_like_a_note_gets_a_warning(ff, name, caplog) -> None:
+    await (await ff.submit(single, name=name)).result()
+    assert ["the engine's own entries" in line for line in caplog.messages] == [True] * (name in OURS)

@@ -58,11 +58,11 @@ class CallNames:
     def next_free(self, name: str, besides: Container[str] = ()) -> str:
         """Return a name, with a number from its second use on."""
         number = self._lowest.get(name, 1)
-        while _with_number(name, number) in self._taken:
+        while with_number(name, number) in self._taken:
             number += 1
         self._lowest[name] = number
         while (
-            (found := _with_number(name, number)) in self._taken
+            (found := with_number(name, number)) in self._taken
             or found in besides
             or (found in self._requested and found not in self.borrowed)
         ):
@@ -80,5 +80,6 @@ class CallNames:
         self._lowest.clear()
 
 
-def _with_number(name: str, number: int) -> str:
+def with_number(name: str, number: int) -> str:
+    """Return the form of a name at one of its uses."""
     return name if number == 1 else f"{name} ({number})"

@@ -122,7 +122,9 @@ def unique_name(steps: Steps, name: str) -> str:
     number = scope.counts[name] = scope.counts.get(name, 0) + 1
     if kept is not None and _is_unscoped(kept, steps.calls.next_free(name)):
         return steps.calls.take(name)
-    return f"{name} in {short_name(tried_name(scope.name))}" + (f" ({number})" if number > 1 else "")
+    return f"{name} in {short_name(steps.failures.step_of(scope.name))}" + (
+        f" ({number})" if number > 1 else ""
+    )
 
 
 def watch_number(steps: Steps, plain: str, name: str) -> None:
@@ -170,7 +172,7 @@ def left_of(steps: Steps, *, are_waits: bool = False) -> list[str]:
         return []
     found: dict[str, str] = {}
     for name in steps.sequencer.passed_by:
-        step, base = kept.steps.get(name), tried_name(name)
+        step, base = kept.steps.get(name), tried_name(name, kept.steps)
         if step is None or not _is_handlers(step) or steps.was_requested(base) or name in steps.decided:
             continue
         is_optional = name in kept.after_failures or name_inside(name) in kept.steps
@@ -194,7 +196,7 @@ async def suspect_of(steps: Steps, name: str) -> str | None:
     stored, entry = (await steps.journal.read()).steps, _beside(name, _SUSPECT)
     if entry in stored:
         former = msgspec.json.decode(stored[entry].payload.data, type=str)
-        return former if former in stored and not steps.was_requested(tried_name(former)) else None
+        return former if former in stored and not steps.was_requested(tried_name(former, stored)) else None
     left = left_of(steps)
     if not left or await _asks_later(steps):
         return None
@@ -221,7 +223,7 @@ def question_about(name: str, former: str) -> tuple[str, str]:
     """Return how a person is asked about a new step: the name of the wait, and the text."""
     return _beside(name, _QUESTION), (
         f"The code of this task has changed: it comes to {name!r}, which is new, where this run has done "
-        f"{tried_name(former)!r}. Approve to take the result of {tried_name(former)!r} for {name!r}, which does not "
+        f"{former!r}. Approve to take the result of {former!r} for {name!r}, which does not "
         f"run then. Reject to run {name!r} as a new step."
     )
 
@@ -250,7 +252,7 @@ def warn(run: Attempt, error: BaseException | None) -> None:
         new = [name for name in begun if name not in steps.decided]
         left = left_of(steps, are_waits=are_waits)
         if new and left:
-            name, former = new[0], tried_name(left[0])
+            name, former = new[0], tried_name(left[0], kept.steps)
             what, cure = "asked", "keep its name"
             if not are_waits:
                 what, cure = (

@@ -40,6 +40,8 @@ class Undo(msgspec.Struct, frozen=True):
     function: Callable[..., object]
     args: Sequence[Any] = ()
     kwargs: Mapping[str, Any] = _NOTHING
+    registered: dict[str, Any] | None = None
+    """The arguments as plain JSON values at the registration, if it was read or replayed and they have such."""
 
 
 class UndoEntry(msgspec.Struct, frozen=True, array_like=True):
@@ -85,7 +87,18 @@ def find(kept: UndoEntry, task: Callable[..., object]) -> Undo | None:
         bound = _decode_arguments(function, kept.arguments)
     except (TypeError, ValueError, LookupError, Misuse, NameError):  # it takes others by now
         return None
-    return Undo(kept.name, function, bound.args, bound.kwargs)
+    return Undo(kept.name, function, bound.args, bound.kwargs, msgspec.json.decode(kept.arguments))
+
+
+def plain_arguments(undo: Undo) -> dict[str, Any] | None:
+    """Return the arguments as they would be stored now."""
+    return msgspec.json.decode(read(keep(undo)).arguments)
+
+
+def has_drifted(stored: Undo, replayed: Undo) -> bool:
+    """Say whether a replay has registered the same call with other values, such as a new random key."""
+    then, now = stored.registered or {}, replayed.registered or {}
+    return stored.function is replayed.function and then.keys() == now.keys() and then != now
 
 
 def _function(module: str, name: str, home: Mapping[str, Any]) -> Callable[..., object] | None:

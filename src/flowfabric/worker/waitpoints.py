@@ -7,22 +7,12 @@ from contextlib import suppress
 
 from flowfabric.client.durations import Duration, milliseconds
 from flowfabric.contract.errors import AboutChanged, InvalidInput, NotSuspendable
-from flowfabric.contract.relations import called_by
 from flowfabric.contract.suspension import WaitpointCreate, WaitpointInfo
 from flowfabric.worker.answers import Signers, encode_about
 from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.errors import PermanentError
 from flowfabric.worker.journal import Journal
 from flowfabric.worker.task_output import TaskLog
-
-
-def warn_if_like_a_call(run: Attempt, name: str) -> None:
-    """Warn of a wait whose name has the form of a call's waitpoint."""
-    if called_by(name) is not None:
-        TaskLog(run).warning(
-            f"{name!r} is in no list of approvals, and takes no signal by its name: such names belong to calls. Give "
-            "the wait one that does not end in ~ and a number"
-        )
 
 
 def digest_about(name: str, about: object) -> str:

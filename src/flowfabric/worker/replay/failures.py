@@ -64,6 +64,8 @@ class Failures:
         """The task that got a result in this round of the event loop."""
         self.together: dict[str, list[str]] = {}
         """Entries that are forgotten with a name, such as the tries of a step."""
+        self.followers: list[Callable[[set[str]], list[str]]] = []
+        """Each names further entries that depend on the forgotten ones."""
         self.cut_tries: dict[str, Any] = {}
         """The tries of steps that the handler has cut off, by name. They go on if it begins the step again."""
 
@@ -79,6 +81,10 @@ class Failures:
             if asyncio.current_task() is not self._run.own_task:
                 return bool(_KNOWN.get()) or handled_error() is not None
         return True
+
+    def step_of(self, name: str) -> str:
+        """Return the name of a step by that of one of its tries in this start."""
+        return self.together.get(name, (name,))[0]
 
     def give(self, name: str) -> None:
         """Note that the current task gets a failure."""
@@ -160,8 +166,8 @@ class Failures:
         recovered = self._journal.recovered.intersection(self.together)
         groups = (self.together.get(name, (name,)) for name in names)
         again = {part for group in groups if group[0] not in recovered for part in group}
-        for inbox in self._run.steps.inboxes.values():
-            again.update(inbox._entries_from(again))
+        for find_more in self.followers:
+            again.update(find_more(again))
         notes = self.detours.notes(self._run.lease.lease_epoch, again, [*errors, error.__context__])
         again -= {each.name for each in self._unsaved if not self._journal.had(each.name)}
         if again or notes or self._cleanups:

@@ -1,0 +1,118 @@
+"""An undoing starts the task once more. That start must not change the arguments of the functions."""
+
+from __future__ import annotations
+
+import uuid
+
+import pytest
+
+from flowfabric import App, Context, PermanentError, SyncContext, TaskFailed
+
+app = App("arguments")
+paid: list[str] = []
+refunded: list[str] = []
+outages: list[Exception] = []
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    for each in (paid, refunded, outages):
+        each.clear()
+    return app
+
+
+def pay(key: str) -> str:
+    paid.append(key)
+    return key
+
+
+def refund(keys: list[str]) -> None:
+    if outages:
+        raise outages.pop()
+    refunded.extend(keys)
+
+
+@app.task
+async def random_key(ctx: Context) -> None:
+    key = str(uuid.uuid4())
+    await ctx.undo("pay", refund, [key])
+    await ctx.step("pay", pay, key)
+    raise PermanentError("sold out")
+
+
+@app.task
+def changed_outside(ctx: SyncContext) -> None:
+    key = f"invoice {len(paid)}"
+    ctx.step("pay", pay, key)
+    ctx.undo("pay", refund, keys=[key])
+    raise PermanentError("sold out")
+
+
+@app.task
+async def filled_later(ctx: Context) -> None:
+    keys: list[str] = []
+    await ctx.undo("pay", refund, keys)
+    keys.append(await ctx.step("pay", pay, "a"))
+    raise PermanentError("sold out")
+
+
+@app.task
+async def two_for_each(ctx: Context) -> None:
+    for key in "abc":
+        await ctx.step(name := ctx.unique_name("pay"), pay, key)
+        await ctx.undo(name, refund, [key])
+        await ctx.undo(name, refund, [])
+    raise PermanentError("sold out")
+
+
+@app.task
+async def book(ctx: Context, key: str) -> str:
+    await ctx.undo("pay", refund, [key])
+    return await ctx.step("pay", pay, key)
+
+
+@app.task
+async def calls(ctx: Context) -> None:
+    for key in "abc":
+        await ctx.undo("book", refund, [await ctx.call(book, key)])
+    await ctx.call(book, "d")
+    raise PermanentError("sold out")
+
+
+@pytest.mark.parametrize("failed_tries", [0, 1])
+@pytest.mark.parametrize("task", ["random_key", "changed_outside", "filled_later", "two_for_each", "calls"])
+async def test_each_payment_is_refunded(ff, task, failed_tries, caplog) -> None:
+    outages.extend([ConnectionError()] * failed_tries)
+    with pytest.raises(TaskFailed):
+        await (await ff.submit(task)).result()
+    await ff.advance(minutes=5)
+    assert refunded == paid[::-1] != []
+    assert ("is undone with its stored arguments" in caplog.text) is (
+        task in ("random_key", "changed_outside")
+    )
+
+
+@app.task
+async def charge(key: str) -> str:
+    return pay(key)
+
+
+@app.task
+async def order(ctx: Context, name: str) -> None:
+    async def outer() -> None:
+        await ctx.step("inner", pay, "a")
+
+    await ctx.undo(name, refund, [])
+    await ctx.step("outer", outer)
+    await ctx.call(charge, "b")
+    await ctx.map(charge, ["c"])
+    await ctx.using(retries=1).step("pay", pay, "d")
+
+
+@pytest.mark.parametrize("name", ["refund", "outer", "inner", "charge", "map:charge", "pay"])
+async def test_a_name_of_no_step_gets_a_warning(ff, name, caplog) -> None:
+    """A rerun would keep the payment that was refunded."""
+    await (await ff.submit(order, name=name)).result()
+    assert ["ctx.undo('refund') names no step" in line for line in caplog.messages] == [True] * (
+        name == "refund"
+    )
