@@ -53,7 +53,7 @@ def _budgets(book: Book, holder: Holder) -> list[tuple[str, Share, Limit]]:
 
 
 def spend(book: Book, command: BudgetSpend) -> UsageApplied | HardBreach:
-    """Count what somebody who runs has used in each of its budgets."""
+    """Count the usage of a running task in each of its budgets."""
     holder = book.holder(command.execution_id)
     if holder is None:
         return UsageApplied()
@@ -120,7 +120,7 @@ def _remembering(holder: Holder, report_id: str) -> Holder:
 
 
 def reserve(book: Book, command: BudgetReserve) -> UsageApplied | HardBreach:
-    """Keep more back for somebody who runs in each of its budgets, or in none; or give some back."""
+    """Reserve more for a running task in each of its budgets, or in none; or give some back."""
     holder = book.holder(command.execution_id)
     if holder is None:
         return UsageApplied()

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from flowfabric.backends.composed.limits import operations
 from flowfabric.contract import limits
 from flowfabric.contract.budget import HardBreach, UsageApplied
-from flowfabric.contract.errors import InvalidInput, LeaseExpired
+from flowfabric.contract.errors import ExecutionNotActive, InvalidInput, LeaseExpired
 from tests.conformance.budget.test_create import spending
 from tests.conformance.world import TTL_MS, World
 
@@ -121,3 +122,21 @@ async def test_passing_a_soft_limit_is_an_event(world: World) -> None:
     page = await world.change.read(after=after, names=("soft_limit",))
     assert [change.execution_id for change in page.changes] == [lease.execution_id]
     assert (await world.history(lease.execution_id))[-1].reason == "b.tokens"
+
+
+@pytest.mark.parametrize(("verb", "field"), [("spend", "usage"), ("reserve", "amounts")])
+async def test_a_lease_ends_during_the_call(world: World, monkeypatch, verb: str, field: str) -> None:
+    """An amount that no budget has counted is not acknowledged."""
+    await world.budget.create(budget_id="b", hard={"tokens": 100})
+    lease = await world.leased(policy=spending(10))
+    check = operations._check_lease
+
+    async def check_and_end(*arguments):
+        found = await check(*arguments)
+        await world.execution.complete(lease)
+        await world.budget.describe(budget_id="b")
+        return found
+
+    monkeypatch.setattr(operations, "_check_lease", check_and_end)
+    with pytest.raises(ExecutionNotActive):
+        await getattr(world.budget, verb)(lease, **{field: {"tokens": 5}})

@@ -225,7 +225,12 @@ async def _of_holder(
         for kind in (DocumentKind.LIMIT, DocumentKind.STANDING)
     }
     wanted = holder_key(command.execution_id)
-    outcome: UsageApplied | HardBreach = await admission.book.decide(rule, (wanted, *wants))
+    outcome: UsageApplied | HardBreach
+    outcome, holder = await admission.book.decide(
+        lambda book: (rule(book), book.holder(command.execution_id)), (wanted, *wants)
+    )
+    if holder is None:  # nothing was counted: the run has no limits, or has just lost its lease
+        await _check_lease(decided, command)
     count_breach(outcome)
     if isinstance(outcome, UsageApplied) and outcome.passed:
 
