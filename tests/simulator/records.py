@@ -47,12 +47,20 @@ class Records:
         if all(change.after is None for change in changes):
             return CommitResult(is_done=True)
 
+        counted: list[int] = []
+
         def write(transaction: Any) -> CommitResult:
+            while counted:  # its transaction was rolled back, and it runs again
+                self._store.commits[counted.pop()] -= 1
             runs = [change.before.definition.execution_id for change in changes]
             found = [rows.find(transaction, run) for run in runs]
             is_same = [row and self._version_of(row) for row in found] == [each.version for each in changes]
             if not is_same or transaction.now_ms > valid_until_ms or any(map(self._is_locked, runs)):
                 return CommitResult(is_done=False)
+            counted.extend(
+                row.seq for row, each in zip(found, changes, strict=True) if each.after is not None
+            )
+            self._store.commits.update(counted)
             written = [self._write(transaction, *pair) for pair in zip(found, changes, strict=True)]
             return CommitResult(True, self._version_of(written[0]) if len(written) == 1 else None)
 
@@ -85,7 +93,6 @@ class Records:
     def _write(self, transaction: Any, row: rows.Row, change: Change) -> rows.Row:
         if change.after is None:
             return row
-        self._store.commits[row.seq] += 1
         # Their native operations never go back before a run's last change; SQLite has one such instant for all.
         transaction.now_ms = max(transaction.now_ms, change.after.last_mutation_at_ms)
         (superseded,) = change.superseded or [None]

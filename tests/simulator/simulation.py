@@ -199,11 +199,15 @@ class Simulation:
     async def _live_runs(self, after_s: float = 0) -> list[Any]:
         """List the runs that have to end. Parts of a workflow that was never begun expire in an hour."""
         await pause(after_s)
-        return [
-            info
-            for info in await list_runs(self.cluster.backend)
-            if info.public_state not in TERMINAL_STATES and not store_checks.is_unwritten(info)
-        ]
+        runs = {info.execution_id: info for info in await list_runs(self.cluster.backend)}
+
+        def has_lost_its_start(info: Any) -> bool:
+            while info.flow_id in runs:
+                info = runs[info.flow_id]
+            return info.kind == "workflow" and info.started_at_ms is None and self.history.had("failover")
+
+        live = (info for info in runs.values() if info.public_state not in TERMINAL_STATES)
+        return [info for info in live if not (store_checks.is_unwritten(info) or has_lost_its_start(info))]
 
     async def _answer(self, live: list[Any]) -> None:
         client = self.clients.of["default"]
