@@ -113,7 +113,9 @@ async def submit_whole(
     )
     created = await client.stores.flow.create(command)
     run = client.run(created.flow_id, part.task)
-    run._duplicate = isinstance(created, FlowDuplicate)  # pyright: ignore[reportPrivateUsage] -- as submit does
+    # Without a key, a duplicate is this very submit, sent again after a lost reply.
+    is_duplicate = bool(idempotency_key) and isinstance(created, FlowDuplicate)
+    run._duplicate = is_duplicate  # pyright: ignore[reportPrivateUsage] -- as submit does
     return run
 
 
