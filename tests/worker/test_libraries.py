@@ -6,6 +6,7 @@ import asyncio
 import json
 import threading
 from collections import Counter
+from http import HTTPStatus
 
 import pytest
 
@@ -76,6 +77,8 @@ ERRORS = [
     KeyError("name"),
     FileNotFoundError(2, "No such file", "orders.csv"),
     json.JSONDecodeError("Expecting value", "[1,", 3),
+    HTTPError(500, body=HTTPStatus.CONFLICT),
+    ValueError("declined", HTTPStatus.PAYMENT_REQUIRED),
     WithConnection("busy"),
     ExceptionGroup("both", [ValueError("one"), ValueError("two")]),
     HTTPError(500, body="x" * limits.RAISED_BYTES_MAX),
@@ -109,8 +112,8 @@ def test_an_error_is_the_same_after_a_restart(ff, number: int) -> None:
     status, kind, text, body = ff.submit(survives, number=number).result()
     assert done["asked"] == 1
     error = ERRORS[number]
-    assert status == ("503" if number in (0, 4) else "None")
-    if number < 4:
+    assert status == {0: "503", 4: "500", 6: "503"}.get(number, "None")
+    if number < 6:
         assert (kind, text, body) == (type(error).__name__, str(error), repr(getattr(error, "body", "")))
     else:
         assert kind == "StepFailed"

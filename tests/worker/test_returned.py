@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
+from collections.abc import Awaitable, Coroutine
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import pytest
 
@@ -22,6 +24,29 @@ app = App("returned")
 @dataclass
 class Size:
     width: int
+
+    @classmethod
+    def load(cls) -> Self: ...
+
+    def doubled(self) -> Self: ...
+
+
+def awaitable() -> Awaitable[Size]: ...
+def coroutine() -> Coroutine[Any, Any, Size]: ...
+def future() -> asyncio.Future[Size | None]: ...
+def either() -> Awaitable[Size] | Size: ...
+def nothing() -> Awaitable[None] | None: ...
+def anything() -> Awaitable | Size: ...
+
+
+@pytest.mark.parametrize("function", [awaitable, coroutine, future, either, Size.load, Size(1).doubled])
+def test_annotations_that_stand_for_another_type(function) -> None:
+    assert decode_step("size", function, Payload(b'{"width": 3}')) == Size(3)
+
+
+def test_awaitables_of_no_type() -> None:
+    assert decode_step("size", nothing, Payload(b"null")) is None
+    assert decode_step("size", anything, Payload(b"[1]")) == [1]
 
 
 @app.task

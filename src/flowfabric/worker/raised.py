@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
+from enum import Enum
+from itertools import starmap
 from typing import Any, Final, cast
 
 import msgspec
@@ -24,6 +26,19 @@ class Raised(msgspec.Struct, frozen=True, array_like=True):
     kind: str = ""
     """`module:Name`; empty if it cannot be made again."""
     args: tuple[Any, ...] = ()
+    enums: dict[str, str] = {}
+    """The types of enum members, by the name of their field or the position of their argument."""
+
+    def restore(self, place: object, value: Any) -> Any:
+        """Make an enum member again of its stored value."""
+        kind = _find_type(self.enums.get(str(place), ""), Enum)
+        with suppress(ValueError):  # the type has changed
+            return value if kind is None else kind(value)
+        return value
+
+    def read_fields(self) -> dict[str, Any]:
+        """Return the fields as the exception had them."""
+        return {name: self.restore(name, value) for name, value in self.fields.items()}
 
 
 NOTHING: Final = Raised()
@@ -32,11 +47,13 @@ NOTHING: Final = Raised()
 def raised_by(error: BaseException) -> Raised:
     """Describe an exception; it can be made again only if it is the same then."""
     own = {name: value for name, value in vars(error).items() if name not in (_FOR, "__notes__")}
-    found = Raised({name: value for name, value in own.items() if _is_plain(value)})
     args = _args_of(error)
+    enums = {
+        str(at): _name_type(each) for at, each in (*own.items(), *enumerate(args)) if isinstance(each, Enum)
+    }
+    found = Raised({name: value for name, value in own.items() if _is_plain(value)}, enums=enums)
     if all(name in found.fields or name.startswith("_") for name in own) and _is_plain(list(args)):
-        kind = type(error)
-        whole = Raised(found.fields, f"{kind.__module__}:{kind.__qualname__}", args)
+        whole = Raised(found.fields, _name_type(error), args, enums)
         if _says_the_same(make(whole), error):
             found = whole
     return found if len(msgspec.json.encode(found)) <= limits.RAISED_BYTES_MAX else NOTHING
@@ -44,17 +61,26 @@ def raised_by(error: BaseException) -> Raised:
 
 def make(raised: Raised) -> Exception | None:
     """Make an exception again, or return None if that is not possible here."""
-    module, _, name = raised.kind.partition(":")
+    if (found := _find_type(raised.kind, Exception)) is None:
+        return None
+    with suppress(Exception):  # types are the user's own, and may need what is not kept
+        error: Exception = found.__new__(found, *starmap(raised.restore, enumerate(raised.args)))
+        vars(error).update(raised.read_fields())
+        return error
+    return None
+
+
+def _name_type(value: object) -> str:
+    return f"{type(value).__module__}:{type(value).__qualname__}"
+
+
+def _find_type(path: str, base: type) -> Any:
+    """Return an imported subclass of `base` by its `module:Name`, or None."""
+    module, _, name = path.partition(":")
     found: Any = sys.modules.get(module)
     for part in name.split("."):
         found = getattr(found, part, None)
-    if not (isinstance(found, type) and issubclass(found, Exception)):
-        return None
-    with suppress(Exception):  # types are the user's own, and may need what is not kept
-        error = found.__new__(found, *raised.args)
-        vars(error).update(raised.fields)
-        return error
-    return None
+    return found if isinstance(found, type) and issubclass(found, base) else None
 
 
 def mark(error: BaseException, failed: BaseException) -> None:

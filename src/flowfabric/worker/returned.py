@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import ast
+import asyncio
 import importlib
 import inspect
 import sys
 import typing
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
-from functools import partial
-from types import FunctionType
+from functools import partial, reduce
+from types import FunctionType, UnionType
 from typing import Any, Final, TypeVar, cast
 from weakref import WeakKeyDictionary
 
@@ -55,7 +56,7 @@ def find_step_change(function: Callable[..., Any], value: object, decoded: objec
 
 
 def check_type(kind: object, about: object, signers: object) -> None:
-    """Refuse a type where somebody decides: the value alone does not say whether it was approved."""
+    """Refuse a type where a person decides: the value alone does not say whether it was approved."""
     if kind is not None and (about is not None or signers is not None):
         raise Misuse(
             "a wait with `about` or `signers` is approved or rejected: it returns that, and takes no `type`"
@@ -63,7 +64,7 @@ def check_type(kind: object, about: object, signers: object) -> None:
 
 
 def decode_signal(name: str, value: object, kind: type[Value]) -> Value:
-    """Return what a run was told as a type. Raises `PermanentError` naming the field that is wrong."""
+    """Return a signal's value as a type. Raises `PermanentError` naming the field that is wrong."""
     if kind is bytes and isinstance(value, bytes):
         return cast("Value", value)
     try:
@@ -81,7 +82,9 @@ def _decoder_of(function: Callable[..., Any]) -> TypedDecoder:
         function = function.func if isinstance(function, partial) else inspect.unwrap(function)
     if not inspect.isroutine(function) and not isinstance(function, type):  # an object that can be called
         function = type(function).__call__
-    function = getattr(function, "__func__", function)
+    owner, function = getattr(function, "__self__", None), getattr(function, "__func__", function)
+    if owner is not None and str(_annotations(function).get("return")) in ("Self", "typing.Self"):
+        function = owner if isinstance(owner, type) else type(owner)
     if not isinstance(function, type) and "return" not in _annotations(function):
         return _ANY
     found = _DECODERS.get(function)
@@ -101,7 +104,24 @@ def _made_for(function: Any) -> TypedDecoder:
     except (NameError, TypeError, AttributeError) as error:
         _LOG.warning("return_type_unknown", function=name_of(function), error=str(error))
         return _ANY
-    return TypedDecoder(returned, f"what {name_of(function)} returns")
+    return TypedDecoder(_awaited(returned), f"what {name_of(function)} returns")
+
+
+def _awaited(annotation: Any) -> Any:
+    """Return the type of a result after `await`: a plain function may return an awaitable, or either."""
+    kind, parts = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
+    if kind in (typing.Union, UnionType):
+        members = tuple(map(_awaited, parts))
+        return (
+            annotation
+            if members == parts
+            else Any
+            if Any in members
+            else reduce(lambda one, other: one | other, members)
+        )
+    if kind in (Awaitable, Coroutine, asyncio.Future, asyncio.Task):
+        return parts[-1] if parts else Any
+    return annotation
 
 
 # Annotations ----------------------------------------------------------------------------------------------------------
