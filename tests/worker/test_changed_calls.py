@@ -209,3 +209,23 @@ async def test_a_new_name_hides_no_other_change(
         await rig.answer(waiting[0], "go")
         assert isinstance(await rig.result(run), ResultCompleted)
     assert f"and now gets {change}" in await log_of(rig, run)
+
+
+@pytest.mark.parametrize("later", [[1, 2, 3], [3, 1, 2]])
+async def test_stored_calls_in_another_order_get_a_warning(rig: Rig, later: list[int]) -> None:
+    order = [1, 2, 3]
+
+    async def whole(ctx: Context, part: Any) -> None:
+        for n in order:
+            await ctx.call(part, n)
+        done["called"] = 1
+        await ctx.wait_for_signal("review")
+
+    async with Worker(rig.stores, version(whole, "part")):
+        run = await rig.submit("whole")
+        await until(lambda: done["called"] == 1)
+        await rig.until_state(run, PublicState.SUSPENDED)
+        order = later
+        await rig.answer(run, "review")
+        await rig.result(run)
+    assert ("need a fixed order" in await log_of(rig, run)) is (later != [1, 2, 3])

@@ -14,11 +14,13 @@ from flowfabric.contract.execution import ExecutionReadContext, ExecutionReadInf
 from flowfabric.contract.flow_graph import FlowMember, call_id, member_id, namings
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
+from flowfabric.contract.relations import called_by
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.transient import suppress_refusal
 from flowfabric.payloads.files import describe_files
 from flowfabric.payloads.reading import KeyMissing, ValueMissing
 from flowfabric.worker.changed_steps import is_stored, known_name
+from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.step_records import name_first_arguments
 from flowfabric.worker.steps import Steps, instantly
 from flowfabric.worker.task_output import TaskLog
@@ -64,14 +66,19 @@ async def _find_called(steps: Steps, names: Sequence[str]) -> set[str]:
 async def check_last_stored(
     steps: Steps, plain: str, name: str, members: Callable[[], Sequence[FlowMember]]
 ) -> None:
-    """Warn if a retry makes the last stored call of a task with other arguments.
+    """Warn if the last stored call of a task has other arguments now. Comparing all would cost a read each.
 
-    That one shows it, too, when new code has moved the numbers of earlier calls. Comparing all would cost a read each.
+    That one mostly shows it, too, when earlier calls have other numbers: by new code, or by the order of a set.
+    After a wait only several calls of a task are checked, and only if no call was open: the store compares that one.
     """
     run, kept = steps.run, steps.journal.kept
     if kept is None or run.is_past or name not in kept.steps or name in kept.undone:
         return
-    if steps.calls.next_free(plain) in kept.steps or len(found := members()) > 1:
+    if steps.calls.next_free(plain) in kept.steps:
+        return
+    if run.is_resumed and (name == plain or _has_open_call(kept)):
+        return
+    if len(found := members()) > 1:
         return
     child_id = call_id(run.lease.execution_id, kept.calls_since_ms, name)
 
@@ -83,6 +90,10 @@ async def check_last_stored(
 
     with steps.sequencer.hold():
         await instantly(run, compare())
+
+
+def _has_open_call(kept: StoredJournal) -> bool:
+    return any(name and name not in kept.steps for name in map(called_by, kept.waitpoints))
 
 
 async def warn_if_changed(
@@ -109,7 +120,8 @@ def describe_change(name: str, change: str) -> str:
     """Say how a call has changed, and how it stays the same."""
     return (
         f"{name!r} was called before the task started again, and now gets {change}: what is not the same at each "
-        'start, as the time, has to come from a step, as in `until=await ctx.step("until", time.time)`'
+        'start, as the time, has to come from a step, as in `until=await ctx.step("until", time.time)`. '
+        "Calls in a loop need a fixed order, as of `sorted(items)`"
     )
 
 

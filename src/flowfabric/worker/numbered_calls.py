@@ -77,7 +77,7 @@ async def call_by_name(
             use.digest, use.call = digests()[0], known
             use.items = _item_digests(members) if plain.startswith(MAP) else ()
         steps.calls.in_use.add(used := known)
-        if not is_other and not steps.run.is_resumed:
+        if not is_other:
             await check_last_stored(steps, plain, known, members)
         return await call(steps, known, members, task, answer)
     except BaseException as error:
