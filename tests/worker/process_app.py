@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 import time
 from pathlib import Path
 
@@ -40,3 +41,11 @@ def die(folder: str) -> None:
     if not Path(folder, "died").exists():
         Path(folder, "died").write_text("")
         os._exit(9)
+
+
+ALL_SLOTS = threading.Barrier(40)
+
+
+@app.task(retries=0)
+async def meets(ctx: Context) -> int:
+    return await ctx.step("meet", ALL_SLOTS.wait, 30)

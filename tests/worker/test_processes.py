@@ -372,3 +372,10 @@ async def test_a_worker_does_not_work_in_a_forked_process() -> None:
     )
     code, said = await ended(process)
     assert code == 0, said
+
+
+async def test_each_slot_has_a_thread_for_plain_steps(tmp_path: Path) -> None:
+    url = f"sqlite:///{tmp_path}/a.db"
+    async with opened(url) as (rig, _), worker_process(url, "--concurrency", "40"):
+        for run in [await rig.submit(process_app.meets) for _ in range(40)]:
+            assert isinstance(await outcome(rig, run), ResultCompleted)

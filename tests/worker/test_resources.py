@@ -102,3 +102,28 @@ def test_what_cannot_be_one(function: Callable[[], object], message: str) -> Non
     """A function that cannot make a resource is refused where it is declared."""
     with pytest.raises(Misuse, match=message):
         app.resource(function)
+
+
+async def test_each_app_has_its_own(rig: Rig) -> None:
+    """Two apps in one worker make the same type. A third one without it gets the last."""
+
+    def app_of(name: str) -> App:
+        part = App(name)
+
+        @part.task(name=name)
+        async def read(ctx: Context) -> str:
+            return ctx.resource(str)
+
+        async def database() -> AsyncIterator[str]:
+            yield name
+
+        if name != "other":
+            part.resource(database)
+        return part
+
+    whole = App("whole")
+    for name in ("billing", "mail", "other"):
+        whole.include(app_of(name))
+    async with Worker(rig.stores, whole):
+        found = [(await rig.run(task)).result.data for task in whole]
+    assert found == [b'"billing"', b'"mail"', b'"mail"']

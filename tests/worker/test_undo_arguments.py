@@ -79,8 +79,23 @@ async def calls(ctx: Context) -> None:
     raise PermanentError("sold out")
 
 
+@app.task(retries=0)
+async def exits(ctx: Context) -> None:
+    await ctx.undo("pay", refund, [await ctx.step("pay", pay, "a")])
+    raise SystemExit(1)
+
+
+@app.task(retries=0)
+def exits_plainly(ctx: SyncContext) -> None:
+    ctx.undo("pay", refund, [ctx.step("pay", pay, "a")])
+    raise SystemExit(1)
+
+
+TASKS = ["random_key", "changed_outside", "filled_later", "two_for_each", "calls", "exits", "exits_plainly"]
+
+
 @pytest.mark.parametrize("failed_tries", [0, 1])
-@pytest.mark.parametrize("task", ["random_key", "changed_outside", "filled_later", "two_for_each", "calls"])
+@pytest.mark.parametrize("task", TASKS)
 async def test_each_payment_is_refunded(ff, task, failed_tries, caplog) -> None:
     outages.extend([ConnectionError()] * failed_tries)
     with pytest.raises(TaskFailed):

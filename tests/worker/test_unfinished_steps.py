@@ -143,7 +143,7 @@ async def cancels(ctx: Context, rounds: int) -> str:
 
     def watched(call: Any) -> Any:
         running = in_thread(call)
-        running.add_done_callback(lambda _: count_down(rounds))
+        running.future.add_done_callback(lambda _: count_down(rounds))
         return running
 
     with patch.object(type(ctx._run), "in_thread", lambda _, call: watched(call)):

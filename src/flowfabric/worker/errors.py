@@ -87,6 +87,7 @@ class Paused(BaseException):
 
 
 PauseRequested = Paused
+"""Its name inside the worker."""
 
 
 def is_pause(error: BaseException) -> bool:
@@ -95,11 +96,19 @@ def is_pause(error: BaseException) -> bool:
     return all(map(is_pause, parts)) if parts else isinstance(error, Paused)
 
 
-"""Its name inside the worker."""
-
-
 def describe_error(error: BaseException) -> str:
     """Put an exception and its causes into one line: `TypeError: bad row: KeyError: 'id'`."""
+    try:
+        return _describe_chain(error)
+    except Exception:  # the user's own code
+        return _describe_broken(error)
+
+
+def _describe_broken(error: BaseException) -> str:
+    return f"{type(error).__name__}, which cannot say more: its message or category raises an error"
+
+
+def _describe_chain(error: BaseException) -> str:
     parts: list[str] = []
     current: BaseException | None = error
     seen: set[int] = set()
@@ -170,8 +179,7 @@ def failure_of(lease: Lease, error: BaseException) -> ExecutionFail:
     try:
         return _failure_of(lease, error)
     except Exception:  # an exception's own methods may be broken, and the failure is reported all the same
-        message = f"{type(error).__name__}, which cannot say more: its message or category raises an error"
-        return failure(lease, FailureClass.TRANSIENT, HANDLER_ERROR, message)
+        return failure(lease, FailureClass.TRANSIENT, HANDLER_ERROR, _describe_broken(error))
 
 
 def _failure_of(lease: Lease, error: BaseException) -> ExecutionFail:

@@ -54,21 +54,22 @@ class Resources:
 
     def __init__(self, resources: Iterable[Resource]) -> None:
         self._resources: tuple[Resource, ...] = tuple(dict.fromkeys(resources))
-        self._values: dict[Any, Any] = {}
+        self._values: dict[Resource, Any] = {}
         self._opening: asyncio.Future[None] | None = None
         self._keeper: asyncio.Task[None] | None = None
         self._closing: asyncio.Event = asyncio.Event()
 
-    def get(self, kind: type[Value]) -> Value:
-        """Return the resource of a type.
+    def get(self, kind: type[Value], own: Iterable[Resource] = ()) -> Value:
+        """Return the resource of a type: one of `own`, or else that of the last app that has one.
 
         Raises: `Misuse` when there is none.
         """
-        if kind not in self._values:
-            known = ", ".join(getattr(each, "__name__", str(each)) for each in self._values) or "none"
+        values = {each.kind: self._values[each] for each in (*self._values, *own) if each in self._values}
+        if kind not in values:
+            known = ", ".join(getattr(each, "__name__", str(each)) for each in values) or "none"
             name = getattr(kind, "__name__", str(kind))
             raise Misuse(f"no resource of type {name}: make it with @app.resource; there are: {known}")
-        return self._values[kind]
+        return values[kind]
 
     async def open(self) -> None:
         """Make all that are not there yet.
@@ -85,7 +86,7 @@ class Resources:
         await asyncio.shield(self._opening)
 
     async def open_early(self) -> None:
-        """Make them before anything needs them; where that fails, whoever needs them tries again."""
+        """Make them before anything needs them; where that fails, each attempt tries again."""
         try:
             await self.open()
         except Exception:  # the program's own code may raise anything
@@ -94,7 +95,7 @@ class Resources:
     async def _keep(self, opening: asyncio.Future[None]) -> None:
         try:
             async with AsyncExitStack() as stack:
-                values = {each.kind: await stack.enter_async_context(each.make()) for each in self._resources}
+                values = {each: await stack.enter_async_context(each.make()) for each in self._resources}
                 self._values = values
                 opening.set_result(None)
                 await self._closing.wait()

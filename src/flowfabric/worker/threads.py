@@ -15,10 +15,12 @@ import threading
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, Final, Generic, NamedTuple, NoReturn, TypeVar
 
+from flowfabric.deadlines import drop_error
 from flowfabric.virtual_time import note_work
 
+Value = TypeVar("Value")
 _Job = tuple[contextvars.Context, Callable[[], Any], asyncio.AbstractEventLoop, "asyncio.Future[Outcome]"]
 
 
@@ -85,6 +87,38 @@ class HandlerThreads:
             except RuntimeError:  # the loop is closed
                 return
             del job, context, function, loop, done, outcome
+
+
+class StepThread(Generic[Value]):
+    """A plain function of an async handler, in a thread of the event loop's executor."""
+
+    def __init__(self, function: Callable[[], Value]) -> None:
+        self._start: Final = threading.Lock()
+        """Taken by the thread, or by a cancel that comes first."""
+        self.future: Final[asyncio.Future[Value]] = asyncio.ensure_future(
+            asyncio.to_thread(self._call, function)
+        )
+        # After a cancel nothing awaits it, and asyncio would log its error as a bug.
+        self.future.add_done_callback(drop_error)
+
+    async def result(self) -> Value:
+        """Wait for the function. A cancel stops it only while it waits for a thread."""
+        try:
+            return await asyncio.shield(self.future)
+        except asyncio.CancelledError:
+            if self._start.acquire(blocking=False):
+                self.future.cancel()
+            raise
+
+    def _call(self, function: Callable[[], Value]) -> Value:
+        if not self._start.acquire(blocking=False):
+            raise asyncio.CancelledError
+        try:
+            return function()
+        except StopIteration as error:  # a future cannot carry it, and would never end
+            raise RuntimeError("the function raised StopIteration") from error
+        except (SystemExit, KeyboardInterrupt) as error:  # asyncio would end the event loop
+            raise BaseExceptionGroup("the function exits", [error]) from None
 
 
 def _deliver(done: asyncio.Future[Outcome], outcome: Outcome) -> None:

@@ -184,4 +184,4 @@ class HandlerView(View):
 
         Raises: `Misuse` when there is none.
         """
-        return (self._run.resources or Resources(())).get(kind)
+        return (self._run.resources or Resources(())).get(kind, self._run.own_resources)
