@@ -6,6 +6,7 @@ import asyncio
 import os
 import signal
 import tempfile
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -21,6 +22,7 @@ from flowfabric.contract.worker import WorkerHeartbeat, WorkerRegister, notes
 from flowfabric.testing import embedded
 from flowfabric.testing.embedded import Embedded
 from flowfabric.worker import App, Context, Worker
+from flowfabric.worker.link import Source
 from flowfabric.worker.task import AnyTask
 from tests.cli.running import dev
 from tests.worker.rig import Rig, opened, until
@@ -277,3 +279,28 @@ async def test_workers_that_lost_their_store_have_time_to_say_so() -> None:
                 await ff.backend.worker.heartbeat(WorkerHeartbeat(worker_instance=instance))
             await ff.advance(seconds=60)
             assert isinstance(await rig.result(execution_id), ResultCompleted)
+
+
+part = App("part")
+
+
+@part.task
+async def uses_the_whole(ctx: Context) -> str:
+    return ctx.resource(str)
+
+
+@app.resource
+async def address() -> AsyncIterator[str]:
+    yield "of the whole"
+
+
+app.include(part)
+
+
+@pytest.mark.parametrize("source", [None, Source(app=f"{__name__}:app")])
+async def test_a_suspect_keeps_the_resources_of_other_apps(source: Source | None) -> None:
+    async with embedded() as ff:
+        execution_id = await lose(ff, uses_the_whole, 2)
+        async with Worker(ff.backend, app, lease_ttl="1h", source=source):
+            result = await outcome(Rig(ff.backend), execution_id)
+    assert result.result.data == b'"of the whole"'

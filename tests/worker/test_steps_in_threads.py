@@ -11,8 +11,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from flowfabric import App, Context, StepFailed
-from flowfabric.worker import Worker
-from tests.worker.rig import Rig
+from flowfabric.contract.states import PublicState
+from flowfabric.worker import Worker, undoing
+from tests.worker.rig import Rig, until
 
 app = App("threads")
 
@@ -71,3 +72,29 @@ def flowfabric_app() -> App:
 @pytest.mark.parametrize("by", ["using", "asyncio"])
 def test_a_step_that_is_given_up_before_it_gets_a_thread_never_runs(ff, by: str) -> None:
     assert ff.submit(gives_up, by).result() == []
+
+
+async def test_an_undoing_waits_for_a_try_that_took_too_long(rig: Rig, monkeypatch) -> None:
+    """Else the refund would come before the payment."""
+    monkeypatch.setattr(undoing, "LOOK_AGAIN_S", 0.05)
+    shop, release, happened = App("shop"), threading.Event(), []
+
+    def pay() -> None:
+        release.wait(30)
+        happened.append("pay")
+
+    @shop.task(retries=0)
+    async def order(ctx: Context) -> None:
+        await ctx.undo("pay", happened.append, "refund")
+        await ctx.using(timeout=0.5).step("pay", pay)
+
+    async def has_looked() -> bool:
+        found = (await rig.describe(run)).undoing
+        return bool(happened or (found and found.public_state is PublicState.DELAYED))
+
+    async with Worker(rig.stores, shop):
+        await rig.result(run := await rig.submit(order))
+        await until(has_looked)
+        release.set()
+        await rig.undoer(run, PublicState.COMPLETED)
+    assert happened == ["pay", "refund"]

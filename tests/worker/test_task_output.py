@@ -26,7 +26,11 @@ async def talks(ctx: Context) -> None:
 @app.task
 def talks_in_thread(ctx: SyncContext) -> None:
     print("from a thread")
-    ctx.log.error("five")
+    ctx.log.error("five %s", 5)
+    try:
+        {}["id"]
+    except KeyError:
+        ctx.log.exception("100%")
     raise ValueError("six")
 
 
@@ -48,7 +52,7 @@ async def test_lines(rig: Rig, monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
             texts.append([f"{line.level} {line.text}" for line in page.lines])
     assert texts == [
         ["info one count=1", "print two", "print three", "warning four user='ä'"],
-        ["print from a thread", "error five"],
+        ["print from a thread", "error five 5", "error 100% error=\"KeyError: 'id'\""],
         ["info seven"],
     ]
     assert "two\nthree\nfrom a thread" in capsys.readouterr().out
