@@ -48,3 +48,14 @@ def test_what_undoes_a_step(ff: Lab, replaced: tuple[str, ...], wanted: list[str
         ff.replace(name, lambda _, name=name: happened.append(name) or "none")
     ff.submit(travel).cancel()
     assert happened == wanted
+
+
+@app.task
+async def by_lambda(ctx: Context) -> None:
+    await ctx.step("flight", lambda: book("key"))
+
+
+def test_a_crash_comes_after_the_work_of_a_lambda(ff: Lab) -> None:
+    ff.crash_at("flight")
+    ff.submit(by_lambda).result()
+    assert happened == ["book", "book"]
