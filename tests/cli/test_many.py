@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
 from msgspec.structs import replace
 
 from flowfabric.cli.feed import about
@@ -27,6 +28,28 @@ def test_change_all_that_match(running: Dev) -> None:
     assert [each["priority"] for each in listed["executions"]] == [7, 7, 7]
     assert answer("replay", "--state", "cancelled", "--lane", "many", cwd=folder)["changed"] == 3
     answer("cancel", "--lane", "many", cwd=folder)
+
+
+@pytest.mark.parametrize("command", [("cancel",), ("rerun",), ("priority", "7")])
+def test_options_hold_for_named_runs(running: Dev, command: tuple[str, ...]) -> None:
+    """A dry run changes nothing, and neither does a command whose filters exclude the run."""
+    folder = running.folder
+    run = answer("submit", "named-nobody", "--queue", "named", cwd=folder)["execution_id"]
+    if command == ("rerun",):
+        answer("cancel", run, cwd=folder)
+
+    def listed() -> object:
+        return answer("list", "--queue", "named", cwd=folder)["executions"]
+
+    before = listed()
+    assert answer(*command, run, "--dry-run", cwd=folder) == {"matched": 1}
+    assert flowfabric(*command, UNKNOWN, "--dry-run", cwd=folder).returncode != 0
+    for excluding in ("--state=failed", "--queue=other", "--task=other", "--tag=app.x", "--since=2100-01-01"):
+        assert answer(*command, run, excluding, cwd=folder) == {"matched": 0}
+    assert listed() == before
+    assert answer(*command, run, "--queue", "named", cwd=folder)["execution_id"] == run
+    assert listed() != before
+    answer("cancel", run, cwd=folder)
 
 
 def test_nothing_is_meant_without_a_filter(running: Dev) -> None:

@@ -170,7 +170,7 @@ async def link(
         await client.stores.suspension.revoke_link(command)
         output.note(f"the links of {person} open nothing any more")
         return
-    expires_in_ms = milliseconds(until, "--expires") if until else None
+    expires_in_ms = milliseconds(until, "--expires") if until is not None else None
     made = await link_at(client.stores, whole, waitpoint, person, expires_in_ms)
     session.show_line(made, made.url)
 

@@ -16,7 +16,14 @@ from flowfabric.cli.listing import public_state, read_since
 from flowfabric.cli.options import Yes, argument, option
 from flowfabric.contract import limits
 from flowfabric.contract.errors import FlowFabricError, Misuse, ReplayUpstreamsFirst
-from flowfabric.contract.execution import ExecutionChangeMany, ExecutionChangePriority, ExecutionDescribe
+from flowfabric.contract.execution import (
+    ExecutionChangeMany,
+    ExecutionChangePriority,
+    ExecutionDescribe,
+    ExecutionList,
+    ExecutionReadInfo,
+)
+from flowfabric.contract.ids import execution_uuid
 from flowfabric.contract.paging import pages
 
 Ids = Annotated[list[str] | None, argument("[ID]...", "May be shortened.")]
@@ -28,7 +35,6 @@ Category = Annotated[str | None, option("--category NAME", "All whose latest fai
 DryRun = Annotated[bool, option("--dry-run", "Only count what matches.")]
 
 Since = Annotated[str | None, option("--since TIME", "All created since then: 1h ago, or 2026-01-31T06:00.")]
-_FILTERS = ("lane", "kind", "tag", "category")
 _VERBS = {"cancel": "cancel", "replay": "rerun", "change_priority": "change the priority of"}
 
 
@@ -48,15 +54,13 @@ async def cancel(
 
     Name them, or filter by state, queue, task or tag to cancel all that match.
     """
+    filters = await _filters(session, state, since, lane=lane, kind=kind, tag=tag)
     if not execution_ids:
-        fields = {"lane": lane, "kind": kind, "tag": tag, "reason": reason}
-        await _change_matching(
-            session, "cancel", states=state, since=since, dry_run=dry_run, yes=yes, **fields
-        )
+        await _change_matching(session, "cancel", filters, dry_run=dry_run, yes=yes, reason=reason)
         return None
     client = await session.client()
     worst = 0
-    for text in execution_ids:
+    for text in await _to_change(session, execution_ids, filters, dry_run=dry_run):
         try:
             whole = await resolve(client, text)
             with naming(whole):
@@ -89,13 +93,13 @@ async def rerun(
     yes: Yes = False,
 ) -> None:
     """Run finished runs again, under the same id; with filters, all that match and did not succeed."""
+    filters = await _filters(session, state, since, lane=lane, kind=kind, tag=tag, category=category)
     if execution_id is None:
         if from_step:
             raise Misuse("--from names a step of one run", next="name the run, too")
-        fields = {"lane": lane, "kind": kind, "tag": tag, "category": category}
-        await _change_matching(
-            session, "replay", states=state, since=since, dry_run=dry_run, yes=yes, **fields
-        )
+        await _change_matching(session, "replay", filters, dry_run=dry_run, yes=yes)
+        return
+    if not await _to_change(session, [execution_id], filters, dry_run=dry_run):
         return
     client = await session.client()
     whole = await resolve(client, execution_id)
@@ -128,19 +132,59 @@ async def priority(
     yes: Yes = False,
 ) -> None:
     """Change the priority of runs that have not ended: name them, or filter to change all that match."""
+    filters = await _filters(session, state, since, lane=lane, kind=kind, tag=tag)
     if not execution_ids:
-        fields = {"lane": lane, "kind": kind, "tag": tag, "priority": priority}
         await _change_matching(
-            session, "change_priority", states=state, since=since, dry_run=dry_run, yes=yes, **fields
+            session, "change_priority", filters, dry_run=dry_run, yes=yes, priority=priority
         )
         return
     client = await session.client()
-    for text in execution_ids:
+    for text in await _to_change(session, execution_ids, filters, dry_run=dry_run):
         command = ExecutionChangePriority(execution_id=await resolve(client, text), priority=priority)
         reply = await client.stores.execution.change_priority(command)
         session.show_line(
             reply, f"{short(reply.execution_id)}: priority {reply.priority}, was {reply.previous}"
         )
+
+
+async def _filters(
+    session: Session, states: list[str] | None, since: str | None, **names: str | None
+) -> dict[str, Any]:
+    """Return the filters that are set, as fields of `ExecutionList`."""
+    fields = {
+        "states": tuple(map(public_state, states)) if states else None,
+        "created_from_ms": await read_since(session, since),
+        **names,
+    }
+    return {name: value for name, value in fields.items() if value is not None}
+
+
+async def _to_change(
+    session: Session, named: list[str], filters: dict[str, Any], *, dry_run: bool
+) -> list[str]:
+    """Return the named runs that match the filters. A dry run shows their number and returns none."""
+    if not filters and not dry_run:
+        return named
+    client = await session.client()
+    matching: list[str] = []
+    for text in named:
+        whole = await resolve(client, text)
+        with naming(whole):
+            await client.stores.execution.read_info(ExecutionReadInfo(execution_id=whole))
+        query = ExecutionList(id_prefix=execution_uuid(whole), **filters)
+        if not filters or [
+            page async for page in pages(client.stores.execution.list, query) if page.executions
+        ]:
+            matching.append(text)
+        else:
+            output.note(f"{short(whole)} does not match the filters, and stays as it is")
+    if dry_run or not matching:
+        _show_matched(session, len(matching))
+    return [] if dry_run else matching
+
+
+def _show_matched(session: Session, count: int) -> None:
+    session.show_line({"matched": count}, "1 run matches" if count == 1 else f"{count:,} runs match")
 
 
 # One page at a time: the remaining runs still match, so the same command goes on after an interruption.
@@ -149,34 +193,26 @@ async def priority(
 async def _change_matching(
     session: Session,
     action: Literal["cancel", "replay", "change_priority"],
+    filters: dict[str, Any],
     *,
-    states: list[str] | None,
-    since: str | None,
     dry_run: bool,
     yes: bool,
     **fields: Any,
 ) -> None:
     """Count the matching runs, ask at a terminal, then change them page by page."""
-    if not states and since is None and not any(fields.get(name) for name in _FILTERS):
+    if all(value == "" for value in filters.values()):
         verb = session.command.rpartition(" ")[2]
         value = f" {fields['priority']}" if "priority" in fields else ""
         raise Misuse(
             "which run?",
             next=f"name it: flowfabric {verb}{value} ID; or filter, by --state, --queue, --task, --tag or --since",
         )
-    command = ExecutionChangeMany(
-        action=action,
-        states=tuple(map(public_state, states or ())),
-        actor="cli",
-        created_from_ms=await read_since(session, since),
-        limit=limits.PAGE_MAX,
-        **fields,
-    )
+    command = ExecutionChangeMany(action=action, actor="cli", limit=limits.PAGE_MAX, **filters, **fields)
     command.check()
     if dry_run or (not yes and sys.stdin.isatty()):
         matched = await _count(session, command)
         if dry_run or not matched:
-            session.show_line({"matched": matched}, f"{matched:,} runs match")
+            _show_matched(session, matched)
             return
         if not typer.confirm(f"{_VERBS[action]} {matched:,} runs?"):
             output.note("nothing was changed")

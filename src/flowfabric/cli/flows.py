@@ -176,6 +176,8 @@ async def rerun(session: Session, flow_id: Id, watch: Watch = False, timeout: Ti
 
     if timeout is not None and not watch:
         raise Misuse("--timeout is how long to wait, and nothing is waited for", next="add --watch")
+    if timeout is not None:
+        milliseconds(timeout, "--timeout")  # refused before the workflow changes
     client = await session.client()
     whole = await _resolve(client, flow_id)
     flow = await client.stores.flow.describe(FlowDescribe(flow_id=whole))

@@ -10,6 +10,7 @@ from typing import Annotated
 from flowfabric.cli import output
 from flowfabric.cli.command import Session
 from flowfabric.cli.options import argument, milliseconds, option
+from flowfabric.contract.encoding import as_continuation
 from flowfabric.contract.errors import Misuse
 
 Names = list[str] | None
@@ -42,6 +43,12 @@ async def new(
 
     from flowfabric.server.tokens import HASHED, digest_of, read_token
 
+    # An unset variable of a shell must not widen a token.
+    for flag, values in (("--namespace", namespace), ("--task", task), ("--until", [until])):
+        if "" in (values or ()):
+            raise Misuse(
+                f"{flag} is empty", next="give it a value, or leave it out for a token without this bound"
+            )
     secret = token_urlsafe(32)
     options = {"namespace": "+".join(namespace or ()), "task": "+".join(task or ()), "until": _instant(until)}
     bounds = "".join(f" {key}={value}" for key, value in options.items() if value)
@@ -67,12 +74,13 @@ def _instant(text: str | None) -> str:
 
 def _append(file: str, entry: str) -> None:
     """Add a line to a file that only its owner can read. What it held stays, whatever happens."""
+    from flowfabric.server.setting_values import TOKEN_FILE_BYTES_MAX
+
     try:
         descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
         with os.fdopen(descriptor, "r+b") as opened:
-            size = opened.seek(0, os.SEEK_END)
-            opened.seek(max(0, size - 1))
-            begins = b"" if size == 0 or opened.read(1) == b"\n" else b"\n"
-            opened.write(begins + entry.encode("ascii") + b"\n")
+            held = opened.read(TOKEN_FILE_BYTES_MAX)
+            begins = "" if not held or held.endswith(as_continuation("\n", held)) else "\n"
+            opened.write(as_continuation(f"{begins}{entry}\n", held))
     except OSError as error:
         raise Misuse(f"cannot write {file}: {error.strerror}") from error

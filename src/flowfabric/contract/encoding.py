@@ -17,3 +17,11 @@ def as_utf8(data: bytes) -> bytes:
     Raises: `UnicodeDecodeError` when it is neither UTF-8 nor UTF-16.
     """
     return data.decode(json.detect_encoding(data)).encode()
+
+
+def as_continuation(text: str, saved: bytes) -> bytes:
+    """Encode text for the end of a saved file: in the file's encoding and byte order, without a mark."""
+    encoding = json.detect_encoding(saved).removesuffix("-sig")
+    if encoding in ("utf-16", "utf-32"):
+        encoding += "-le" if saved.startswith(b"\xff\xfe") else "-be"
+    return text.encode(encoding)
