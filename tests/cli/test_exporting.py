@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from pyarrow import parquet
 
+from flowfabric.contract import limits
 from flowfabric.payloads.keys import new_key
 from tests.cli.running import environment, flowfabric
 
@@ -170,3 +171,46 @@ def test_called_tasks_cost_their_callers_customer(tmp_path: Path) -> None:
     for by, value in (("customer", "acme"), ("app.plan", "pro")):
         lines = flowfabric("export", "--by", by, "--json", "--store", store).stdout.splitlines()
         assert [(each["of"], each["input_tokens"]) for each in map(json.loads, lines)] == [(value, 13)]
+
+
+CHAINED = """
+import asyncio, flowfabric
+from flowfabric import App, Context
+from flowfabric.worker import Worker
+
+app = App("chain")
+
+@app.task
+async def fetch() -> str:
+    return "text"
+
+@app.task
+async def summarize(ctx: Context, text: str) -> str:
+    await ctx.step("ask", lambda: {{"model": "m", "usage": {{"input_tokens": 7, "output_tokens": 1}}}})
+    return text[0]
+
+async def main():
+    flow = app.workflow("chain")
+    async with flowfabric.connect({store!r}) as ff, Worker(ff.stores, app):
+        await (await ff.submit(flow.add(summarize, flow.add(fetch).result))).result(timeout=30)
+
+asyncio.run(main())
+"""
+
+
+def test_inputs_from_other_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A run and its cost are exported when these are too large for one answer, and when they are gone."""
+    store = f"sqlite:///{tmp_path}/work.db"
+    run_program(tmp_path, CHAINED.format(store=store))
+
+    def exported(task: str) -> tuple[dict, str]:
+        done = flowfabric("export", "--task", task, "--store", store)
+        return json.loads(done.stdout), done.stderr
+
+    whole = exported("summarize")
+    assert whole[0]["input"] == {"text": "text"} and whole[0]["input_tokens"] == 7
+    monkeypatch.setattr(limits, "MERGED_BYTES_MAX", 2)
+    assert exported("summarize") == whole
+    assert flowfabric("rerun", exported("fetch")[0]["id"], "--store", store).returncode == 0
+    row, note = exported("summarize")
+    assert row == {**whole[0], "input": None} and "left out" in note

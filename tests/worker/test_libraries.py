@@ -164,6 +164,13 @@ def test_a_run_shows_its_arguments_steps_and_where_it_failed(ff) -> None:
     assert "raise ERRORS[number]" in failed.attempts()[0].failure.traceback
 
 
+async def test_a_failed_step_without_its_value(ff) -> None:
+    run = await ff.submit(survives, number=1)
+    await run.result()
+    first, *_ = await run._run.steps(values=False)
+    assert (first.outcome, first.value, first.failure) == ("failed", None, None)
+
+
 async def test_the_arguments_are_those_of_the_submit(ff) -> None:
     """They are read as JSON, with defaults left out as they were."""
     run = await ff.submit(survives, number=1)

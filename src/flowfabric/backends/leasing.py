@@ -18,6 +18,7 @@ from flowfabric.contract.lease import (
     LeaseTaken,
     ReclaimCapExceeded,
 )
+from flowfabric.contract.merged import without_parts
 from flowfabric.contract.states import LaneState
 from flowfabric.contract.stream import StreamRecord
 from flowfabric.contract.worker import WorkerMarkDead
@@ -73,16 +74,15 @@ class Leasing:
         attempt = taken[0].record.attempt
         assert attempt is not None, "what is leased has an attempt"
         try:
-            asked = ExecutionReadContext(execution_id=command.execution_id)
-            context: ExecutionContext = await self._decided.stores["execution"].read_context(asked)
+            read = ExecutionReadContext(execution_id=command.execution_id, in_parts=True)
+            context: ExecutionContext = await self._decided.stores["execution"].read_context(read)
             stream = await self._load_stream(command.execution_id, attempt.attempt_index)
         except (Unavailable, ResourceExhausted) as error:
             raise OutcomeUnknown(
                 f"the lease was taken, but what was leased was not read: {error.message}"
             ) from error
-        return LeaseTaken(
-            lease=rules.view(taken[0], context.input, stream.last_sequence if stream is not None else 0)
-        )
+        sequence = stream.last_sequence if stream is not None else 0
+        return LeaseTaken(lease=rules.view(taken[0], without_parts(context.input), sequence))
 
     async def expire_held(self, command: WorkerMarkDead, execution_ids: Sequence[ExecutionId]) -> int:
         """Expire the leases that a dead worker holds on these runs; return how many."""

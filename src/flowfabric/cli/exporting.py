@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import base64
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import UTC, datetime
 from decimal import Decimal
 from pathlib import Path
-from typing import Annotated, Any, Final, cast
+from typing import Annotated, Any, Final, TypeVar, cast
 
 import msgspec
 
@@ -17,24 +17,25 @@ from flowfabric.cli.command import Session
 from flowfabric.cli.listing import Kind, NamespaceName, Tag, read_since
 from flowfabric.cli.options import argument, option
 from flowfabric.cli.table_files import open_table
+from flowfabric.client.merged_results import read_context, read_result
 from flowfabric.contract import ids
 from flowfabric.contract.backend import Stores
 from flowfabric.contract.errors import Corrupt, ExecutionNotFound, ExecutionNotTerminal
 from flowfabric.contract.execution import (
-    ExecutionContext,
     ExecutionInfo,
     ExecutionList,
     ExecutionReadContext,
     ExecutionReadInfo,
     ExecutionReadResult,
     ResultCompleted,
-    ResultUnion,
 )
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.paging import pages
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.states import TERMINAL_STATES
 from flowfabric.contract.step import StepList
+
+ReadT = TypeVar("ReadT")
 
 AT_ONCE: Final = 32
 """Runs that are read at the same time."""
@@ -95,7 +96,7 @@ async def export(
     longer: export at least as often.
     """
 
-    from_ms, until_ms = await read_since(session, since), await read_since(session, until)
+    from_ms, until_ms = await read_since(session, since), await read_since(session, until, "--until")
     query = ExecutionList(
         namespace=None if namespace is None else ids.Namespace(namespace),
         kind=None if kind is None else ids.Kind(kind),
@@ -106,21 +107,21 @@ async def export(
         limit=1_000,
     )
     stores = (await session.client()).stores
-    unread: list[str] = []
-    rows = _rows(stores, query, from_ms or 0, until_ms, unread)
+    gaps = _Gaps()
+    rows = _rows(stores, query, from_ms or 0, until_ms, gaps)
     if by is None:
         count = 0
         with open_table(destination, COLUMNS) as write:
             async for _, row in rows:
                 write(row)
                 count += 1
-        _note_unread(unread)
+        gaps.note()
         if destination is not None:
             output.note(f"{count} runs are in {destination}")
         return
     sums = await _sum(stores, rows, by)
     if "." not in by and by not in FIELDS:
-        _note_unread(unread)
+        gaps.note()
     if destination is None and not session.as_json:
         output.table(
             ("MONTH", by.upper(), *(name.upper().replace("_", " ") for name in ("runs", *AMOUNTS))),
@@ -134,9 +135,9 @@ async def export(
 
 
 async def _rows(
-    stores: Stores, query: ExecutionList, from_ms: int, until_ms: int | None, unread: list[str]
+    stores: Stores, query: ExecutionList, from_ms: int, until_ms: int | None, gaps: _Gaps
 ) -> AsyncIterator[tuple[ExecutionInfo, dict[str, Any]]]:
-    """Yield runs that ended within a time, in the order of creation; add those with unread values to `unread`."""
+    """Yield runs that ended within a time, in the order of creation."""
 
     async for page in pages(stores.execution.list, query):
         ended = [
@@ -148,29 +149,33 @@ async def _rows(
         ]
         for start in range(0, len(ended), AT_ONCE):
             some = ended[start : start + AT_ONCE]
-            found = await asyncio.gather(*(_row(stores, info, unread) for info in some))
+            found = await asyncio.gather(*(_row(stores, info, gaps) for info in some))
             for info, row in zip(some, found, strict=True):
                 if row is not None:
                     yield info, row
 
 
-async def _row(stores: Stores, info: ExecutionInfo, unread: list[str]) -> dict[str, Any] | None:
+async def _row(stores: Stores, info: ExecutionInfo, gaps: _Gaps) -> dict[str, Any] | None:
     """Return a run's row; None when it has been deleted, or runs again."""
     from flowfabric.payloads.reading import is_encoded
-    from flowfabric.payloads.settings import without_codec
 
     run = info.execution_id
     try:
         journal = await stores.step.list(StepList(execution_id=run, payloads=False))
-        try:
-            context, result = await _values(stores, run)
-        except Corrupt:  # a key or a large value is missing: the other runs are to be had all the same
-            context, result = await _values(without_codec(stores), run)
-    except (ExecutionNotFound, ExecutionNotTerminal):
+        context, result = await asyncio.gather(
+            _read(read_context, stores, ExecutionReadContext(execution_id=run)),
+            _read(read_result, stores, ExecutionReadResult(execution_id=run)),
+        )
+        if context is None or result is None:
+            now = await stores.execution.read_info(ExecutionReadInfo(execution_id=run))
+            if now.public_state not in TERMINAL_STATES:
+                return None
+            gaps.missing.append(run)
+    except ExecutionNotFound:
         return None
     output = result.result if isinstance(result, ResultCompleted) else None
-    if is_encoded(context.input) or (output is not None and is_encoded(output)):
-        unread.append(run)
+    if (context is not None and is_encoded(context.input)) or (output is not None and is_encoded(output)):
+        gaps.encoded.append(run)
     used = [step.model for step in journal.steps if step.model is not None]
     return {
         "id": run,
@@ -186,30 +191,47 @@ async def _row(stores: Stores, info: ExecutionInfo, unread: list[str]) -> dict[s
         "attempts": info.attempt_count,
         "failure": info.failure.category if info.failure is not None else None,
         "message": info.failure.message if info.failure is not None else None,
-        "input": _value(context.input),
+        "input": _value(context.input) if context else None,
         "result": _value(output) if output else None,
         **{name: _total(getattr(model, name) for model in used) for name in AMOUNTS},
     }
 
 
-async def _values(stores: Stores, run: ExecutionId) -> tuple[ExecutionContext, ResultUnion]:
-    """Return the input and the result of a run."""
+async def _read(
+    read: Callable[[Stores, Any], Awaitable[ReadT]], stores: Stores, command: object
+) -> ReadT | None:
+    """Read an input or a result; None if the run, or another with a result in it, is deleted or runs again."""
+    from flowfabric.payloads.settings import without_codec
 
-    return await asyncio.gather(
-        stores.execution.read_context(ExecutionReadContext(execution_id=run)),
-        stores.execution.read_result(ExecutionReadResult(execution_id=run)),
-    )
+    try:
+        try:
+            return await read(stores, command)
+        except Corrupt:  # a key or a large value is missing, which must not stop the export
+            return await read(without_codec(stores), command)
+    except (ExecutionNotFound, ExecutionNotTerminal):
+        return None
 
 
-def _note_unread(runs: list[str]) -> None:
-    """Say which runs have values that are written as they are stored."""
-    from flowfabric.payloads.settings import KEYS, PLACE
+class _Gaps(msgspec.Struct):
+    """Runs that are exported without their whole input or result."""
 
-    if runs:
-        output.note(
-            f"runs with values that this program cannot read, taken as they are stored: {len(runs)}, such as "
-            f"{runs[0]}. Give it the {PLACE} and {KEYS} of the others"
-        )
+    encoded: list[str] = []
+    missing: list[str] = []
+
+    def note(self) -> None:
+        """Name them and the cause."""
+        from flowfabric.payloads.settings import KEYS, PLACE
+
+        if runs := self.encoded:
+            output.note(
+                f"runs with values that this program cannot read, taken as they are stored: {len(runs)}, such as "
+                f"{runs[0]}. Give it the {PLACE} and {KEYS} of the others"
+            )
+        if runs := self.missing:
+            output.note(
+                f"runs whose input or result is left out: {len(runs)}, such as {runs[0]}. It comes from another "
+                "run, which is deleted or runs again"
+            )
 
 
 async def _sum(
@@ -232,8 +254,6 @@ async def _sum(
 
 async def _group_of_caller(stores: Stores, caller: str | None, by: str, known: dict[str, str]) -> str:
     """Return the tag or argument of the nearest caller or workflow that has it; empty when none has."""
-    from flowfabric.payloads.settings import without_codec
-
     if len(known) > CALLERS_MAX:
         known.clear()
     passed: list[str] = []
@@ -243,18 +263,13 @@ async def _group_of_caller(stores: Stores, caller: str | None, by: str, known: d
             value = known[caller]
             break
         passed.append(caller)
-        read = ExecutionReadContext(execution_id=ExecutionId(caller))
         try:
-            try:
-                context = await stores.execution.read_context(read)
-            except Corrupt:  # a key or a large value is missing; its tags and readable arguments still count
-                context = await without_codec(stores).execution.read_context(read)
-            caller = (
-                await stores.execution.read_info(ExecutionReadInfo(execution_id=read.execution_id))
-            ).flow_id
+            info = await stores.execution.read_info(ExecutionReadInfo(execution_id=ExecutionId(caller)))
         except ExecutionNotFound:
             break
-        value = _group({"tags": context.tags, "input": _value(context.input)}, by)
+        context = await _read(read_context, stores, ExecutionReadContext(execution_id=info.execution_id))
+        value = _group({"tags": info.tags, "input": _value(context.input) if context else None}, by)
+        caller = info.flow_id
     known.update(dict.fromkeys(passed, value))
     return value
 

@@ -107,7 +107,7 @@ def public_state(text: str) -> Any:
         ) from error
 
 
-async def read_since(session: Session, text: str | None) -> int | None:
+async def read_since(session: Session, text: str | None, flag: str = "--since") -> int | None:
     """Return the instant that text names: so long ago by the store's clock, or a date or time as here.
 
     Raises: `Misuse`.
@@ -119,12 +119,12 @@ async def read_since(session: Session, text: str | None) -> int | None:
     length = text.strip().lower().removesuffix("ago").strip()
     if text_ms(length) is not None:
         stores: Any = (await session.client()).stores
-        return max(0, await stores.now_ms() - milliseconds(length, "--since"))
+        return max(0, await stores.now_ms() - milliseconds(length, flag))
     try:
-        return instant_ms(datetime.fromisoformat(text.strip()).astimezone(), "--since")
+        return instant_ms(datetime.fromisoformat(text.strip()).astimezone(), flag)
     except (ValueError, OverflowError, OSError) as error:
         raise Misuse(
-            f"--since {text!r} is no time", next="write how long ago, such as 1h, or 2026-01-31T06:00"
+            f"{flag} {text!r} is no time", next="write how long ago, such as 1h, or 2026-01-31T06:00"
         ) from error
 
 

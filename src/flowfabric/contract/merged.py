@@ -53,6 +53,12 @@ def parts_in(payload: Payload) -> InParts | None:
     return msgspec.json.decode(payload.data, type=InParts)
 
 
+def without_parts(payload: Payload) -> Payload:
+    """Return an input without the results that are too large for it, as a claim has it."""
+    merged = parts_in(payload)
+    return payload if merged is None else Payload(bytes(merged.document))
+
+
 def value_of(result: ResultUnion, *, takes_failures: bool) -> msgspec.Raw:
     """Return a result as a JSON value, or what became of it if that may be no success.
 

@@ -7,9 +7,10 @@ import pytest
 
 from flowfabric.contract import limits
 from flowfabric.contract.errors import InvalidInput, PayloadTooLarge
+from flowfabric.contract.limit import KindQuota
 from flowfabric.contract.merged import Part, parts_in
 from tests.conformance.flow.building import ids_of, member, run, state
-from tests.conformance.world import World, payload
+from tests.conformance.world import World, payload, policy
 
 FLOW = (
     member("a"),
@@ -59,6 +60,20 @@ async def test_too_large_together(world: World, monkeypatch: pytest.MonkeyPatch)
     assert (bytes(result.document), [*result.parts]) == (b"[null,null,null]", wanted)
     context = parts_in((await world.execution.read_context(last["last"], in_parts=True)).input)
     assert (bytes(context.document), context.parts) == (b'{"parts":null}', (Part(last["a"], "/parts"),))
+
+
+async def test_a_run_with_too_large_an_input(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It can be described with its limits, and claimed by a grant."""
+    limited = policy(quota=KindQuota(max_running=1))
+    members = (member("a"), member("last", "a>/parts", input=payload('{"parts":null}'), policy=limited))
+    found = await ids_of(world, (await world.flow.create(flow_kind="f", members=members)).flow_id)
+    await world.execution.complete(await world.claim_one(), result=payload('"a"'))
+    await world.advance(0)
+    monkeypatch.setattr(limits, "MERGED_BYTES_MAX", 2)
+    assert (await world.execution.describe(found["last"])).public_state == "waiting"
+    await world.grant(found["last"])
+    lease = (await world.claim_granted(found["last"])).lease
+    assert lease.input == payload('{"parts":null}')
 
 
 async def test_one_that_runs_again_by_itself(world: World) -> None:
