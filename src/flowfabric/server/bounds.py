@@ -7,20 +7,24 @@ is put in. What must stay true: of what lies outside, an answer does not even sa
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
 
 from flowfabric.backends.recent import Recent
 from flowfabric.contract.backend import Stores
-from flowfabric.contract.errors import ExecutionNotFound, Forbidden
+from flowfabric.contract.errors import ExecutionNotFound, Forbidden, ScheduleNotFound
 from flowfabric.contract.execution import ExecutionCreateMany
 from flowfabric.contract.execution_lists import ExecutionCount, ExecutionList
 from flowfabric.contract.execution_reads import ExecutionReadInfo
 from flowfabric.contract.flow import FlowDescribe
 from flowfabric.contract.ids import DEFAULT_NAMESPACE, ExecutionId, Lane, Namespace
 from flowfabric.contract.lane import LaneList, LanePage
+from flowfabric.contract.lease import NO_KIND
 from flowfabric.contract.manifest import Operation, Scope
+from flowfabric.contract.relations import CALL, FLOW_LANE, JOIN
+from flowfabric.contract.schedule import ScheduleDescribe, ScheduleSet
 from flowfabric.contract.worker import WorkerInfo, WorkerList
 from flowfabric.server.tokens import Bounds
 
@@ -61,8 +65,9 @@ class Fence:
         command = _within(bounds, operation, command)
         if operation.name in _MAKE:
             return command
-        names = ("flow_id",) if operation.name == "flow.add" else ("execution_id", "flow_id")
-        ids = [found for name in names if (found := getattr(command, name, None))]
+        if bounds.tasks and isinstance(command, ScheduleSet):
+            await self._check_replaced(bounds, command)
+        ids = _ids_in(command)
         if not ids and "namespace" not in fields:
             raise Forbidden(f"{operation.name} concerns all namespaces, and this token is bound")
         for execution_id in ids:
@@ -109,19 +114,36 @@ class Fence:
         ]
         return LanePage(lanes=tuple(lanes), next_cursor=page.next_cursor)
 
+    async def _check_replaced(self, bounds: Bounds, command: ScheduleSet) -> None:
+        """Refuse to replace the schedule of another task."""
+        with suppress(ScheduleNotFound):
+            read = ScheduleDescribe(name=command.name, namespace=command.namespace)
+            if not bounds.has_task((await self._stores.schedule.describe(read)).kind):
+                raise _outside(bounds.tasks, "task")
+
     async def _place(self, execution_id: ExecutionId) -> _Place:
         found = self._places.get(execution_id)
         if found is None:
             try:
                 info = await self._stores.execution.read_info(ExecutionReadInfo(execution_id=execution_id))
-                found = info.namespace, info.kind
             except ExecutionNotFound:
                 flow = await self._stores.flow.describe(FlowDescribe(flow_id=execution_id))
-                found = flow.namespace, flow.flow_kind
+                return flow.namespace, flow.flow_kind
+            found = info.namespace, info.kind
+            if info.lane == FLOW_LANE and info.kind in (CALL, JOIN):
+                # The engine's own runs, such as that of a map, count as their caller or workflow.
+                if info.flow_id is None:
+                    return found  # not remembered: it may be half written
+                found = info.namespace, (await self._place(ExecutionId(info.flow_id)))[1]
             if len(self._places) >= REMEMBERED_MAX:
                 self._places.clear()
             self._places[execution_id] = found
         return found
+
+
+def _ids_in(command: Any) -> list[ExecutionId]:
+    """Return the runs that a command names. The rules keep any further ones inside of its workflow."""
+    return [found for name in ("flow_id", "execution_id") if (found := getattr(command, name, None))]
 
 
 def _within(bounds: Bounds, operation: Operation, command: Any) -> Any:
@@ -144,13 +166,14 @@ def _within(bounds: Bounds, operation: Operation, command: Any) -> Any:
             elif not bounds.has_task(command.kind):
                 raise _outside(bounds.tasks, "task")
         elif "kinds" in fields:
-            if not command.kinds or not all(map(bounds.has_task, command.kinds)):
+            if not command.kinds or not all(
+                bounds.has_task(each) or each == NO_KIND for each in command.kinds
+            ):
                 raise _outside(bounds.tasks, "task")
-        elif (
-            not is_trimmed
-            and operation.scope is not Scope.WORK
-            and not {"execution_id", "flow_id"} & {*fields}
-        ):
+        elif "members" in fields:
+            if not all(each.is_flow or bounds.has_task(each.kind) for each in command.members):
+                raise _outside(bounds.tasks, "task")
+        elif not is_trimmed and operation.scope is not Scope.WORK and not _ids_in(command):
             raise Forbidden(f"{operation.name} concerns all tasks, and this token is bound to some")
     return msgspec.structs.replace(command, **changes) if changes else command
 
