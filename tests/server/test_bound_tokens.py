@@ -11,6 +11,7 @@ import pytest
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.operations import OPERATIONS
 from flowfabric.server.access import Tokens
+from flowfabric.server.setting_values import read_token_file
 from flowfabric.server.tokens import read_token
 from tests.server.conftest import Start
 from tests.server.talking import Site
@@ -156,6 +157,11 @@ def test_a_token_ends() -> None:
         (f"a::{SECRET}", "scope"),
         (f"a:signal:{SECRET}", "scope"),
         ("a:read:sha256:12", "hash"),
+        (f"ann+ci:read:{SECRET}", "NAME:SCOPES:SECRET"),
+        (f"#ann:read+work:{SECRET}", "NAME:SCOPES:SECRET"),
+        (f"read:{SECRET}", "NAME:SCOPES:SECRET"),
+        ("deployment-robot:read", "NAME:SCOPES:SECRET"),  # before the comma of `read,submit`
+        (f"ann:read/work:sha256:{'0' * 64}", "NAME:SCOPES:SECRET"),
         (f"{SECRET} namespace=", "namespace="),
         (f"{SECRET} namespace=a!", "namespace"),
         (f"{SECRET} until=soon", "instant"),
@@ -167,6 +173,19 @@ def test_a_mistake_is_refused(entry: str, says: str) -> None:
     with pytest.raises(Misuse, match=says) as caught:
         read_token("token 1", entry)
     assert SECRET not in str(caught.value) + str(caught.value.details)
+
+
+@pytest.mark.parametrize(
+    "comment", ["#" * 40, "#" + "-" * 40, f"#{SECRET}x", f"#ben:read:{SECRET}x", "#a note"]
+)
+def test_a_comment_is_no_token(comment: str, tmp_path: Path) -> None:
+    """A file that is one secret has no comments."""
+    path = tmp_path / "tokens"
+    path.touch(mode=0o600)
+    path.write_text(f"{comment}\n{SECRET}\n")
+    assert read_token_file("the file", path) == (SECRET,)
+    path.write_text(f"#{SECRET}\n")
+    assert read_token_file("the file", path) == (f"#{SECRET}",)
 
 
 def test_scopes_in_any_case() -> None:

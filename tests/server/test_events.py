@@ -6,7 +6,7 @@ import base64
 import json
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 from urllib.parse import quote
 
@@ -314,3 +314,23 @@ async def test_changes(site: Site) -> None:
     async with following(site, "/v1/changes", last=first) as events:
         event = await events.next()
         assert json.loads(event.data)["execution"]["execution_id"] == created
+
+
+@pytest.mark.parametrize("then", ["", f"ann:submit:{'s' * 20}", f"ann:read:{'s' * 20} namespace=other"])
+async def test_a_stream_ends_with_the_rights_of_its_token(start: Start, tmp_path, then: str) -> None:
+    """Nothing is sent after the token was removed or narrowed."""
+    file = tmp_path / "tokens"
+    file.touch(mode=0o600)
+    file.write_text(f"{TOKEN}\nann:read:{'s' * 20}")
+    site = await start({"FF_API_TOKEN_FILE": str(file)})
+    lease = await begun(site)
+    async with following(
+        replace(site, headers={"authorization": f"Bearer {'s' * 20}"}), attempt_path(lease)
+    ) as events:
+        await site.append(lease, 1, "before")
+        assert payload_of(await events.next()) == "before"
+        file.write_text(f"{TOKEN}\n{then}")
+        site.application.read_again()
+        await site.append(lease, 2, "after")
+        await site.complete(lease)
+        assert await events.rest() == []

@@ -198,6 +198,13 @@ class Guard:
         chosen = headers.get(NAMESPACE)
         return caller.choosing(chosen.decode("latin-1")) if chosen else caller
 
+    def is_unchanged(self, caller: Caller, headers: Headers) -> bool:
+        """Say whether the token or session of a long read still has the rights that it began with."""
+        try:
+            return self.check(headers, "GET") == caller
+        except (Unauthorized, Forbidden):
+            return False
+
     def _find(self, headers: Headers, method: str) -> Caller:
         if not self.is_on:
             self._check_page(headers.get(b"host"), headers.get(b"origin"))

@@ -126,10 +126,11 @@ def read_notice_secret(where: str, text: str) -> str:
 
 
 def read_token_file(where: str, path: Path) -> tuple[str, ...]:
-    """Return the tokens of a file, one a line or separated by commas; a line that begins with `# ` is a comment."""
+    """Return the tokens of a file, one a line or separated by commas; a line that begins with `#` is a comment."""
     text = read_secret_file(where, path, TOKEN_FILE_BYTES_MAX)
     lines = [line.strip().removesuffix(",") for line in text.splitlines()]
-    tokens = ",".join(line for line in lines if line and line != "#" and not line.startswith("# "))
+    is_one_secret = len(text.split()) == 1  # which may begin with any character
+    tokens = ",".join(line for line in lines if line and (is_one_secret or not line.startswith("#")))
     if not tokens:
         raise misuse(where, f"names a file that holds no token: {path}")
     return read_tokens(where, tokens, TOKEN_FILE_BYTES_MAX)

@@ -8,7 +8,7 @@ A browser comes back after the end, too: the id of `closed`, a cursor one past t
 from __future__ import annotations
 
 from base64 import b64encode
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -126,8 +126,9 @@ async def stream(
     receive: Receive,
     send: Send,
     more: list[tuple[bytes, bytes]],
+    is_allowed: Callable[[], bool],
 ) -> None:
-    """Send frames or changes as events until the stream closes, the client leaves or the server drains."""
+    """Send frames or changes until the stream closes, the client leaves or loses its rights, or the server drains."""
 
     def read(command: Any) -> Coroutine[Any, Any, FramePage | ChangePage]:
         return stores.stream.tail(command) if isinstance(command, StreamTail) else stores.change.read(command)
@@ -141,7 +142,7 @@ async def stream(
     ]
     await send({"type": "http.response.start", "status": 200, "headers": headers})
     whole_run = isinstance(command, StreamTail) and command.attempt_index is None
-    while True:
+    while is_allowed():
         body, is_last = _events(page, whole_run=whole_run)
         await send({"type": "http.response.body", "body": body, "more_body": not is_last})
         if is_last:
@@ -152,10 +153,10 @@ async def stream(
         except ClientGone:
             return
         except TRANSIENT:
-            # The client comes back with its last event id.
-            await send({"type": "http.response.body", "body": b""})
-            return
+            break
         except FlowFabricError as error:
             data = _ENCODER.encode({"code": error.code, "message": error.message})
             await send({"type": "http.response.body", "body": _event("error", data)})
             return
+    # The client comes back with its last event id.
+    await send({"type": "http.response.body", "body": b""})

@@ -29,6 +29,10 @@ _BINDING: Final = ("namespace", "task")
 MAKE_ONE: Final = "make one with: flowfabric token new"
 _NAMED: Final = re.compile(r"([A-Za-z0-9._@-]{1,64}):([A-Za-z_+-]*):(.+)")
 _GROUP: Final = re.compile(r"(.{1,256}?):([A-Za-z_+-]*)((?:\s+\w+=\S*)*)")
+_ENTRY_PART: Final = re.compile(
+    rf"(?=.*:)(.*[:+])?({'|'.join(sorted(SCOPES))})([:+].*)?|.+{HASHED}[0-9a-f]{{64}}", re.IGNORECASE
+)
+"""Text with a scope or a hash in it is meant as an entry. Taken for a secret alone, it could do everything."""
 _HASH: Final = re.compile(r"[0-9a-f]{64}")
 _PRINTABLE: Final = re.compile(r"[!-+\--~]+")
 
@@ -93,6 +97,12 @@ def read_token(which: str, entry: str) -> Token:
     if _PRINTABLE.fullmatch(text) is None:
         raise _misuse(which, "holds something else than printable ASCII characters without commas")
     found = _NAMED.fullmatch(text) if not text.startswith(HASHED) else None
+    if found is None and _ENTRY_PART.fullmatch(text[:LENGTH_MAX]):
+        raise _misuse(
+            which,
+            "is not NAME:SCOPES:SECRET",
+            "a name has up to 64 letters, digits and . _ @ -, and scopes are joined by +",
+        )
     name, scopes, secret = found.groups() if found is not None else ("", "", text)
     given = _options(which, options)
     return Token(
