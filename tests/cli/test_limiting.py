@@ -82,3 +82,12 @@ def test_what_helps(fields: dict[str, Any], said: str, helps: str) -> None:
     held = msgspec.convert({"concept": "quota", "name": "q", **fields}, Held)
     assert said in describe_hold(held)
     assert helps in at_limit(held, " --namespace red")
+
+
+def test_amounts_of_derived_commands(running: Dev) -> None:
+    """`admin` reads the values of pairs as their field's type."""
+    for verb, *amounts in (("create", "--hard", "tokens=5"), ("report-usage", "--usage", "tokens=2")):
+        answer("admin", "budget", verb, "--budget-id", "derived", *amounts, cwd=running.folder)
+    status = answer("budget", "describe", "derived", cwd=running.folder)
+    assert (status["hard"], status["used"]) == ({"tokens": 5}, {"tokens": 2})
+    answer("budget", "delete", "derived", cwd=running.folder)

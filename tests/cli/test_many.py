@@ -59,6 +59,21 @@ def test_nothing_is_meant_without_a_filter(running: Dev) -> None:
     assert "filter" in done.stderr
 
 
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("cancel", "--tag", "app.a=2", "--tag", "app.b=1"),
+        ("cancel", "--queue", "narrow", "--task", ""),
+        ("admin", "execution", "change-many", "--action", "cancel", "--lane", "narrow", "--kind", ""),
+    ],
+)
+def test_no_filter_is_dropped(running: Dev, command: tuple[str, ...]) -> None:
+    """The others alone would match a run that is not meant."""
+    run = answer("submit", "nobody", "--queue", "narrow", "--tag", "app.b=1", cwd=running.folder)
+    assert flowfabric(*command, cwd=running.folder).returncode in (2, 4)
+    assert not answer("cancel", run["execution_id"], cwd=running.folder)["already"]
+
+
 def test_watch(running: Dev) -> None:
     """`watch` prints what happens to executions, a line for each change, until it is ended; texts steer no terminal."""
     with subprocess.Popen(

@@ -13,7 +13,7 @@ from flowfabric.cli import exits, output
 from flowfabric.cli.command import Session
 from flowfabric.cli.identify import naming, resolve, short
 from flowfabric.cli.listing import public_state, read_since
-from flowfabric.cli.options import Yes, argument, option
+from flowfabric.cli.options import Yes, argument, one_tag, option
 from flowfabric.contract import limits
 from flowfabric.contract.errors import FlowFabricError, Misuse, ReplayUpstreamsFirst
 from flowfabric.contract.execution import (
@@ -30,7 +30,7 @@ Ids = Annotated[list[str] | None, argument("[ID]...", "May be shortened.")]
 States = Annotated[list[str] | None, option("--state STATE", "All in this state; may be repeated.")]
 Lane = Annotated[str | None, option("--queue NAME", "All of this queue.")]
 Kind = Annotated[str | None, option("--task NAME", "All of this task.")]
-Tag = Annotated[str | None, option("--tag KEY[=VALUE]", "All with this tag.")]
+Tag = Annotated[list[str] | None, option("--tag KEY[=VALUE]", "All with this tag.")]
 Category = Annotated[str | None, option("--category NAME", "All whose latest failure has this category.")]
 DryRun = Annotated[bool, option("--dry-run", "Only count what matches.")]
 
@@ -54,7 +54,7 @@ async def cancel(
 
     Name them, or filter by state, queue, task or tag to cancel all that match.
     """
-    filters = await _filters(session, state, since, lane=lane, kind=kind, tag=tag)
+    filters = await _filters(session, state, since, lane=lane, kind=kind, tag=one_tag(tag))
     if not execution_ids:
         await _change_matching(session, "cancel", filters, dry_run=dry_run, yes=yes, reason=reason)
         return None
@@ -93,7 +93,7 @@ async def rerun(
     yes: Yes = False,
 ) -> None:
     """Run finished runs again, under the same id; with filters, all that match and did not succeed."""
-    filters = await _filters(session, state, since, lane=lane, kind=kind, tag=tag, category=category)
+    filters = await _filters(session, state, since, lane=lane, kind=kind, tag=one_tag(tag), category=category)
     if execution_id is None:
         if from_step:
             raise Misuse("--from names a step of one run", next="name the run, too")
@@ -132,7 +132,7 @@ async def priority(
     yes: Yes = False,
 ) -> None:
     """Change the priority of runs that have not ended: name them, or filter to change all that match."""
-    filters = await _filters(session, state, since, lane=lane, kind=kind, tag=tag)
+    filters = await _filters(session, state, since, lane=lane, kind=kind, tag=one_tag(tag))
     if not execution_ids:
         await _change_matching(
             session, "change_priority", filters, dry_run=dry_run, yes=yes, priority=priority

@@ -15,7 +15,7 @@ import msgspec
 from flowfabric.cli import output
 from flowfabric.cli.command import Session
 from flowfabric.cli.listing import Kind, NamespaceName, Tag, read_since
-from flowfabric.cli.options import argument, option
+from flowfabric.cli.options import argument, one_tag, option
 from flowfabric.cli.table_files import open_table
 from flowfabric.client.merged_results import read_context, read_result
 from flowfabric.contract import ids
@@ -102,7 +102,7 @@ async def export(
         kind=None if kind is None else ids.Kind(kind),
         states=tuple(sorted(TERMINAL_STATES)),
         created_before_ms=until_ms,
-        tag=tag,
+        tag=one_tag(tag),
         order="oldest",
         limit=1_000,
     )

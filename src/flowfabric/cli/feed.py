@@ -8,7 +8,7 @@ from flowfabric.cli import output
 from flowfabric.cli.command import Session
 from flowfabric.cli.identify import short
 from flowfabric.cli.listing import Kind, Lane, NamespaceName, Tag
-from flowfabric.cli.options import option
+from flowfabric.cli.options import one_tag, option
 from flowfabric.cli.output import printable
 from flowfabric.contract import ids, limits
 from flowfabric.contract.change import Change, ChangeName, ChangeRead
@@ -46,7 +46,7 @@ async def watch(
         namespace=None if namespace is None else ids.Namespace(namespace),
         lane=None if lane is None else ids.Lane(lane),
         kind=None if kind is None else ids.Kind(kind),
-        tag=tag,
+        tag=one_tag(tag),
         names=wanted,
         after=after,
         limit=limits.PAGE_MAX,

@@ -10,7 +10,7 @@ from flowfabric.cli import flow_submitting, output
 from flowfabric.cli.command import Session
 from flowfabric.cli.flow_submitting import NamespaceName, Watch
 from flowfabric.cli.identify import naming, resolve, short
-from flowfabric.cli.options import Cursor, Limit, Timeout, argument, milliseconds, option
+from flowfabric.cli.options import Cursor, Limit, Timeout, argument, milliseconds, one_tag, option
 from flowfabric.contract import ids, limits
 from flowfabric.contract.errors import FlowAlreadyTerminal, FlowNotFound, Misuse
 from flowfabric.contract.execution import ExecutionReadInfo
@@ -29,7 +29,7 @@ submit = flow_submitting.submit
 async def list_(
     session: Session,
     kind: Annotated[str | None, option("--name NAME", "The workflow's name.")] = None,
-    tag: Annotated[str | None, option("--tag KEY[=VALUE]")] = None,
+    tag: Annotated[list[str] | None, option("--tag KEY[=VALUE]")] = None,
     namespace: NamespaceName = None,
     limit: Limit = 50,
     cursor: Cursor = None,
@@ -41,7 +41,7 @@ async def list_(
     query = FlowList(
         namespace=None if namespace is None else ids.Namespace(namespace),
         flow_kind=None if kind is None else ids.Kind(kind),
-        tag=tag,
+        tag=one_tag(tag),
         cursor=cursor,
         limit=limits.FLOW_PAGE_MAX,
     )

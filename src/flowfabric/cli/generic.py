@@ -23,7 +23,7 @@ from flowfabric.cli.reading import read_json
 from flowfabric.cli.submitting import read_pairs
 from flowfabric.contract import wire
 from flowfabric.contract.errors import Misuse
-from flowfabric.contract.manifest import members_of
+from flowfabric.contract.manifest import Scope, members_of
 from flowfabric.contract.operations import OPERATIONS, Operation, Route
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.values import command_of, route_of
@@ -58,11 +58,19 @@ class Form(enum.Enum):
     SWITCH = "switch"
     LIST = "list"
     PAIRS = "pairs"
+    JSON_PAIRS = "json_pairs"
     PAYLOAD = "payload"
     JSON = "json"
 
 
-_METAVARS: Final = {Form.NUMBER: "NUMBER", Form.PAIRS: "KEY=VALUE", Form.PAYLOAD: "JSON", Form.JSON: "JSON"}
+_METAVARS: Final = {
+    Form.NUMBER: "NUMBER",
+    Form.PAIRS: "KEY=VALUE",
+    Form.JSON_PAIRS: "KEY=JSON",
+    Form.PAYLOAD: "JSON",
+    Form.JSON: "JSON",
+}
+_REPEATED: Final = (Form.LIST, Form.PAIRS, Form.JSON_PAIRS)
 
 
 def add(admin: typer.Typer) -> None:
@@ -108,7 +116,9 @@ def build(operation: Operation, arguments: dict[str, Any]) -> Any:
     for field in msgspec.structs.fields(operation.command):
         text = arguments.get(field.name)
         form, _ = form_of(field.type)
-        if text is None or text in ([], ""):
+        # Without an empty filter, as from an unset variable of a shell, an operator's change would reach further.
+        narrows = operation.scope is Scope.OPERATE and field.default is None and field.name != "cursor"
+        if text is None or text == [] or (text == "" and not narrows):
             if field.required:
                 raise Misuse(f"{operation.name} needs {_option(field.name)}", next=_help(operation))
             continue
@@ -149,7 +159,7 @@ def form_of(kind: Any) -> tuple[Form, tuple[str, ...]]:
     if origin is tuple and form_of(typing.get_args(member)[0])[0] is Form.TEXT:
         return Form.LIST, ()
     if origin is dict:
-        return Form.PAIRS, ()
+        return Form.PAIRS if form_of(typing.get_args(member)[1])[0] is Form.TEXT else Form.JSON_PAIRS, ()
     return Form.JSON, ()
 
 
@@ -159,7 +169,7 @@ def _annotation(field: msgspec.structs.FieldInfo) -> Any:
     if form is Form.SWITCH:
         return Annotated[bool | None, option(f"{name}/--no-{name[2:]}", about)]
     metavar = "|".join(choices) if 0 < len(choices) <= 6 else _METAVARS.get(form, "TEXT")
-    kind = list[str] | None if form in (Form.LIST, Form.PAIRS) else str | None
+    kind = list[str] | None if form in _REPEATED else str | None
     return Annotated[kind, option(f"{name} {metavar}", about)]
 
 
@@ -173,7 +183,7 @@ def _help_text(field: msgspec.structs.FieldInfo, form: Form, choices: tuple[str,
         parts.append(f"Default: {shown}.")
     if len(choices) > 6:
         parts.append("One of " + ", ".join(choices) + ".")
-    if form in (Form.LIST, Form.PAIRS):
+    if form in _REPEATED:
         parts.append("May be repeated.")
     if form in (Form.PAYLOAD, Form.JSON):
         parts.append("JSON text, @FILE, or - for standard input.")
@@ -200,6 +210,8 @@ def read(form: Form, text: Any, flag: str) -> Any:
             return text
         case Form.PAIRS:
             return read_pairs(text, flag)
+        case Form.JSON_PAIRS:
+            return {key: read(Form.JSON, value, flag) for key, value in read_pairs(text, flag).items()}
         case Form.NUMBER:
             return msgspec.json.decode(read_json(text, flag, example="5"))
         case Form.JSON:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from flowfabric.cli import known, output
 from flowfabric.cli.command import Session
 from flowfabric.cli.identify import short
-from flowfabric.cli.options import Cursor, Limit, option
+from flowfabric.cli.options import Cursor, Limit, one_tag, option
 from flowfabric.contract import ids, limits
 from flowfabric.contract.durations import text_ms
 from flowfabric.contract.errors import Misuse
@@ -40,7 +40,7 @@ States = Annotated[
     option("--state STATE", "waiting, running, delayed, suspended, completed, failed, ...; may be repeated."),
 ]
 Kind = Annotated[str | None, option("--task NAME", "The task's name.")]
-Tag = Annotated[str | None, option("--tag KEY[=VALUE]", "Such as app.customer=acme.")]
+Tag = Annotated[list[str] | None, option("--tag KEY[=VALUE]", "Such as app.customer=acme.")]
 NamespaceName = Annotated[str | None, option("--namespace NAME", "Default: all.")]
 Everything = Annotated[bool, option("--all", "Show all, however many.")]
 
@@ -76,7 +76,7 @@ async def list_(  # noqa: PLR0913, PLR0917 -- options, each given by name on the
         creator=creator,
         created_from_ms=await read_since(session, since),
         order="oldest" if oldest else "newest",
-        tag=tag,
+        tag=one_tag(tag),
         cursor=cursor,
         limit=limits.PAGE_MAX,
     )

@@ -6,6 +6,8 @@ from typing import Annotated, Any
 
 import typer
 
+from flowfabric.contract.errors import Misuse
+
 
 def option(usage: str, about: str | None = None, **more: Any) -> Any:
     """Declare an option by its names and, unless it is a switch or a number, its value: `"--input -i JSON"`."""
@@ -24,6 +26,13 @@ def milliseconds(text: str, flag: str) -> int:
     from flowfabric.client import durations
 
     return durations.milliseconds(text, flag)
+
+
+def one_tag(tags: list[str] | None) -> str | None:
+    """Return the tag of a filter. Raises `Misuse` for several: the last alone would match more runs than are meant."""
+    if tags and len(set(tags)) > 1:
+        raise Misuse("a filter takes one --tag", next="give the one that matches the fewest runs")
+    return tags[0] if tags else None
 
 
 Id = Annotated[str, argument("ID", "May be shortened.")]
