@@ -136,18 +136,23 @@ class _Events(Response):
         """The latest try that has written, by run and step."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        answer = await self._answer(scope)
+        own = {b"content-length", *(name for name, _ in answer.raw_headers)}
+        answer.raw_headers += [header for header in self.raw_headers if header[0] not in own]
+        answer.background = self.background
+        await answer(scope, receive, send)
+
+    async def _answer(self, scope: Scope) -> Response:
         after = Headers(scope=scope).get("last-event-id")
         if after == END:  # that ends an EventSource, which would come back for ever
-            await Response(status_code=204)(scope, receive, send)
-            return
+            return Response(status_code=204)
         try:
             await self._run.state()
         except FlowFabricError as error:
-            answer = await answer_error(Request(scope), error)
+            return await answer_error(Request(scope), error)
         else:
             headers = {"cache-control": "no-store", "x-accel-buffering": "no"}
-            answer = StreamingResponse(self._events(after), media_type="text/event-stream", headers=headers)
-        await answer(scope, receive, send)
+            return StreamingResponse(self._events(after), media_type="text/event-stream", headers=headers)
 
     async def _events(self, after: str | None) -> AsyncGenerator[bytes]:
         async with aclosing(self._run.stream(start=after, markers=True, called=self._is_whole)) as frames:

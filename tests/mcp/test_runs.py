@@ -123,6 +123,14 @@ async def test_a_call_is_a_run_that_asks_the_user(ff: Embedded) -> None:
         assert (await tasks.resolve(handle, context)).content[0].text == "700 EUR refunded"
 
 
+async def test_a_shortened_question_says_so(ff: Embedded, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("flowfabric.mcp.questions.ABOUT_MAX", 10)
+    tasks = Tasks()
+    async with connected(ff, tasks) as client:
+        await client.call_tool("refund", {"cents": 500})
+    assert tasks.asked[0].endswith('about 13 characters, and see only the first 10: {"cents":5')
+
+
 async def test_a_client_without_tasks_waits_for_the_result(ff: Embedded) -> None:
     """Tools have the arguments of their tasks, results are JSON, and failures are errors of the tool."""
     async with connected(ff) as client:

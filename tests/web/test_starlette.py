@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from fastapi import FastAPI, Response, WebSocket
+from fastapi import BackgroundTasks, FastAPI, Response, WebSocket
 from starlette.testclient import TestClient
 
 from flowfabric import App, Context, FlowFabricError
@@ -128,3 +128,20 @@ def test_a_page_of_all_that_a_run_has_called(client: TestClient) -> None:
         elif event != "end":
             shown.setdefault(data["task"], []).append(data["value"])
     assert shown == {"": ["the text:"], "write": ["found:", "trees", "are green", "I think", "!"]}
+
+
+def test_events_keep_cookies_and_background_tasks(tmp_path) -> None:
+    """An endpoint may treat them as any other response."""
+    made, done = application(lifespan=lifespan(tasks, store=f"sqlite:///{tmp_path}/shop.db")), []
+
+    @made.get("/own")
+    async def own(ff: FlowFabric, background: BackgroundTasks) -> Response:
+        background.add_task(done.append, "after")
+        response = run_events(await ff.submit(write))
+        response.set_cookie("seen", "yes")
+        return response
+
+    with TestClient(made) as client:
+        response = client.get("/own")
+    assert "event: end" in response.text and "content-length" not in response.headers
+    assert (response.cookies["seen"], done) == ("yes", ["after"])

@@ -101,7 +101,9 @@ class Questions:
         point = question.waitpoint
         command = WaitpointRead(execution_id=question.execution_id, waitpoint_id=point.waitpoint_id)
         about = (await self._ff.stores.suspension.read_waitpoint(command)).about
-        text = about.data.decode("utf-8", "replace")[:ABOUT_MAX] if about is not None else ""
+        text = about.data.decode("utf-8", "replace") if about is not None else ""
+        if len(text) > ABOUT_MAX:
+            text = f"You decide about {len(text):,} characters, and see only the first {ABOUT_MAX:,}: {text[:ABOUT_MAX]}"
         return {
             "method": "elicitation/create",
             "params": {
