@@ -257,6 +257,7 @@ async def test_a_batch_that_raises_its_failures_at_the_end_pays_once_for_each_it
 @app.task
 async def book(ctx: Context) -> None:
     await ctx.undo("book", lambda: sent.append("unbooked"))
+    await ctx.step("book", lambda: None)
 
 
 @app.task(retries=2, backoff="1m")
