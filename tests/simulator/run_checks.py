@@ -387,6 +387,20 @@ def check_undoing(outcome: Outcome, history: History) -> None:
             history.violate("steps are undone in another order", dict(of_run), run)
 
 
+def check_undo_calls(outcome: Outcome, history: History) -> None:
+    """An undo function gets its stored arguments, and waits for the step's function in a worker that is heard."""
+    stored = {(note.run, note.name) for note in history.notes["promised"] if not note.is_past}
+    for undo in history.notes["undoing"]:
+        if undo.is_replayed and (undo.run, undo.name) in stored and outcome.is_one_story(undo.run):
+            history.violate("an undo function gets the arguments of a replay", undo, undo.run)
+        for work in history.notes["worked"]:
+            is_beside = (work.run, work.name) == (undo.run, undo.name) and work.began < undo.t < work.t
+            if is_beside and not any(
+                each.ended >= work.began and each.began < undo.t for each in history.faults
+            ):
+                history.violate("a step is undone while it runs", (work, undo), undo.run)
+
+
 def check_signals(outcome: Outcome, history: History) -> None:
     """Messages arrive once and in order, and none is passed over. An approval has as many signers as it needs."""
     sent = defaultdict(dict)

@@ -145,7 +145,7 @@ def _at_scale(seed: str, kinds: list[str], items: list[str], operations: list[st
 
 
 def _meetings(events: list[Event]) -> list[Event]:
-    """Return runs for rare meetings: with missing results, a budget that changes, a deploy, a retry."""
+    """Return runs for rare meetings: with missing results, a budget that changes, a deploy, a retry, a slow thread."""
     run = {"act": "submit", "namespace": "default", "kind": "paid", "t": 0}
     refused = {"do": "spend", "name": "spend", "tokens": 1, "seconds": 0, "reserve": BUDGET + 1, "catch": 1}
     stored = {"do": "step", "name": "step" * 30, "seconds": 0}  # its result is large
@@ -173,6 +173,9 @@ def _meetings(events: list[Event]) -> list[Event]:
             call = {"do": "call", "how": "call", "catch": 0, "unnamed": 1, "kinds": ["simple"], "plans": [[]]}
             items = [failing, *(call | {"name": f"call{number}"} for number in range(3))]
             found.append(run | {"kind": "retried", "plan": [{"do": "hold", "name": "hold", "items": items}]})
+        elif each.get("id") == "r4" and '"blocking"' in json.dumps(each):
+            slow = {"seconds": 9, "blocking": 1, "retries": 0, "backoff": 1, "timeout": 2, "undo": "before"}
+            found.append(run | {"kind": "simple", "plan": [failing | slow | {"keyed": 1}]})
     for deploy in [each for each in events if each.get("fault") == "deploy"][:1]:
         call = {"do": "call", "name": "call", "how": "call", "catch": 0, "unnamed": 1, "kinds": [*RENAMED]}
         call["plans"] = [[{"do": "sleep", "name": "sleep", "seconds": 8}]]

@@ -96,11 +96,12 @@ async def _result(called: Any) -> Any:
 async def effect(run: str, item: Item, epoch: int, names: list[str]) -> str:
     """The function of a step: it takes a while, fails the first times, and returns another value each time."""
     history, name = History.current, item["name"]
-    number = history.count(run, name)
+    number, began = history.count(run, name), now()
     history.note("begin", run, name=name, epoch=epoch, names=names)
     if "key" in item:
         history.note("keyed", run, name=name, epoch=epoch, key=item["key"], life=item["life"])
     await pause(item["seconds"])
+    history.note("worked", run, name=name, began=began)
     if "is_refused" in item:
         raise PermanentError("it cannot be done")
     if number <= item.get("failures", 0):
@@ -113,8 +114,8 @@ async def effect(run: str, item: Item, epoch: int, names: list[str]) -> str:
     return f"{name}#{number}"
 
 
-async def undo_effect(run: str, name: str, seconds: float, failures: int = 0) -> None:
-    History.current.note("undoing", run, name=name)
+async def undo_effect(run: str, name: str, seconds: float, failures: int, is_replayed: bool) -> None:
+    History.current.note("undoing", run, name=name, is_replayed=is_replayed)
     await pause(seconds)
     if History.current.count(run, f"undoing {name}") <= failures:
         raise ConnectionError("no answer")
@@ -224,7 +225,7 @@ class Interpreter(Cooperating):
         is_blocking = self.is_plain or item.get("blocking")
         steps = ctx
         if "retries" in item:
-            limit = {} if is_blocking else {"timeout": item.get("timeout")}
+            limit = {} if self.is_plain else {"timeout": item.get("timeout")}
             steps = ctx.using(retries=item["retries"], backoff=f"{item['backoff']}s", **limit)
         names = [name] if self.version == 1 else [f"{name}-renamed", name]
         if "unique" in item:
@@ -255,9 +256,12 @@ class Interpreter(Cooperating):
         is_renamed = self.version > 1 and item["do"] == "step"
         own, renamed = (name, {}) if not is_renamed else (f"{name}-renamed", {"formerly": name})
         self.note("promising", name=name)
-        arguments = self.ctx.execution_id, name, item["seconds"], item.get("undo_failures", 0)
+        drifts = "keyed" in item and function is not local and self.ctx._run.is_past  # as a random key does
+        if drifts:
+            self.note("drifts")
+        arguments = self.ctx.execution_id, name, item["seconds"], item.get("undo_failures", 0), drifts
         await _result(self.ctx.undo(own, function, *arguments, **renamed))
-        self.note("promised", name=name)
+        self.note("promised", name=name, is_past=self.ctx._run.is_past)
 
     async def do_finally(self, item: Item) -> Any:
         """Clean up with a step. It must not run because the task is suspended or stopped by its worker."""

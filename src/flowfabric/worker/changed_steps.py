@@ -134,7 +134,9 @@ def watch_number(steps: Steps, plain: str, name: str) -> None:
         return
     if steps.failures.may_be_known_here:  # other branches keep their order
         detours.use(plain, name)
-    is_doubtful = name in detours and steps.journal.had(name) and handled_error() is None
+    stored = steps.journal.kept.steps.get(name) if steps.journal.kept is not None else None
+    is_earlier = stored is not None and stored.attempt_index < steps.run.lease.attempt_index
+    is_doubtful = is_earlier and name in detours and handled_error() is None
     if is_doubtful and not detours.has_warned and not steps.run.is_past:
         detours.has_warned = True
         TaskLog(steps.run).warning(
