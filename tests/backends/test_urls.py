@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from flowfabric import backends
 from flowfabric.backends.urls import has_credentials, kind_of, public_url, with_credentials, with_option
+from flowfabric.contract.errors import Misuse
+from flowfabric.server.settings import ServerSettings
 
 SECRET = "s3cret"
 
@@ -58,6 +61,15 @@ def test_public_url(url: str, shown: str) -> None:
     """Neither user nor password is shown, also when they are not encoded as they should be."""
     assert public_url(url) == shown
     assert has_credentials(url) == (SECRET in url and url.startswith(("valkey", "postgres")))
+
+
+@pytest.mark.parametrize("text", [f"password={SECRET} host=h", f"u:{SECRET}@h/d", f"u:{SECRET}=@h/d?a=b"])
+async def test_text_that_is_no_url_is_refused_without_its_password(text: str) -> None:
+    with pytest.raises(Misuse) as by_client:
+        await backends.connect(text)
+    with pytest.raises(Misuse) as by_server:
+        ServerSettings.load({"FF_STORE": text})
+    assert SECRET[:4] not in f"{by_client.value} {by_server.value}"
 
 
 def test_additions() -> None:

@@ -57,7 +57,12 @@ def public_url(url: str) -> str:
         return url
     scheme, separator, rest = url.partition("://")
     if not separator:
-        return url.rpartition("@")[2]
+        # Such as libpq's `host=db password=secret`.
+        return (
+            url.partition("=")[0].rpartition("@")[2].partition(":")[0]
+            if "=" in url
+            else url.rpartition("@")[2]
+        )
     if scheme != _IN_QUERY:
         place, _, options = rest.partition("?")
         if kind_of(url) == POSTGRES and "@" in options:

@@ -120,7 +120,7 @@ def asking(url: str, required: Durability | None) -> str:
 def _check_url(where: str, text: str) -> str:
     scheme, separator, _ = text.partition("://")
     if not separator:
-        raise misuse(where, f"is not a URL: {ids.clip(text)!r}", _FORMS)
+        raise misuse(where, f"is not a URL: {ids.clip(public_url(text))!r}", _FORMS)
     if scheme in ("redis", "rediss"):
         raise misuse(where, "names a Redis, and FlowFabric runs on Valkey", "write valkey://host:port/0")
     return text
