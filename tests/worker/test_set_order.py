@@ -17,9 +17,9 @@ import pytest
 from pydantic import BaseModel, Field, RootModel, field_serializer
 
 from flowfabric import App, Context, each
+from flowfabric.client.values import encode_json
 from flowfabric.worker.answers import encode_about
 from flowfabric.worker.attempt import frame_payload
-from flowfabric.worker.values import encode_json
 
 NAMES = frozenset("abcdefgh")
 Colour = enum.Enum("Colour", "red green blue black white grey")

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar
 
 import msgspec
 
+from flowfabric.client.values import TypedDecoder, encode_json
 from flowfabric.contract.errors import Misuse
-from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload, encode_json
+from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.policies import KindDefaults
 from flowfabric.payloads.files import has_files, with_files
 from flowfabric.payloads.reading import check_plain
@@ -99,8 +101,8 @@ class NamedTask:
         Raises: `Misuse` for values that JSON cannot express.
         """
         try:
-            return Payload(encode_json(dict(arguments)), JSON_CONTENT_TYPE)
-        except (TypeError, ValueError, RecursionError) as error:
+            return Payload(encode_json(dict(arguments), whole=True), JSON_CONTENT_TYPE)
+        except ValueError as error:
             raise Misuse(f"the arguments of {self.name} cannot be written as JSON: {error}") from error
 
     def decode_result(self, result: Payload, /) -> Any:
@@ -122,6 +124,11 @@ def decode_payload(payload: Payload, kind: Any) -> Any:
         if kind is None:
             value = msgspec.json.decode(payload.data)
             return with_files(value) if has_files(payload.data) else value
-        return msgspec.json.decode(payload.data, type=kind)
-    except (msgspec.DecodeError, TypeError, RecursionError) as error:
+        return _decoder_of(kind).decode(payload.data)
+    except (msgspec.DecodeError, ValueError, TypeError, RecursionError) as error:
         raise Misuse(f"the payload does not decode as {kind!r}: {error}") from error
+
+
+@lru_cache(maxsize=256)
+def _decoder_of(kind: Any) -> TypedDecoder:
+    return TypedDecoder(kind, f"the payload does not decode as {kind!r}")

@@ -38,6 +38,7 @@ from pydantic.alias_generators import to_camel
 from flowfabric.client.errors import RunEnded
 from flowfabric.client.facade import Client
 from flowfabric.client.run import Run
+from flowfabric.client.values import encode_json
 from flowfabric.contract.errors import ExecutionNotActive, FlowFabricError, Forbidden, Refused
 from flowfabric.contract.execution import ExecutionSnapshot
 from flowfabric.contract.states import PublicState
@@ -45,7 +46,6 @@ from flowfabric.contract.transient import TRANSIENT
 from flowfabric.mcp.questions import Questions
 from flowfabric.worker import App
 from flowfabric.worker.task import AnyTask
-from flowfabric.worker.values import encode_json
 
 IDENTIFIER: Final = "io.modelcontextprotocol/tasks"
 POLL_INTERVAL_MS: Final = 1_000

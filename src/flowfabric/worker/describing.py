@@ -9,13 +9,13 @@ from typing import Any
 
 import msgspec
 
+from flowfabric.client import models
 from flowfabric.client.submitting import SHOW_KEYWORD
+from flowfabric.client.values import encode_json
 from flowfabric.contract import limits
 from flowfabric.contract.ids import Kind
 from flowfabric.contract.worker import TaskDescription
-from flowfabric.worker import models
 from flowfabric.worker.task import AnyTask
-from flowfabric.worker.values import encode_json
 
 SCHEMAS_BYTES_MAX = limits.BODY_SIGNAL_MAX // 2
 """Of one worker: earlier servers take a registration of 256 KiB. Schemas that do not fit are left out."""

@@ -9,7 +9,7 @@ from dataclasses import fields, is_dataclass
 from itertools import count
 from typing import Any, Final, cast
 
-from flowfabric.worker.models import as_model
+from flowfabric.client.models import as_model
 
 OBJECTS_MAX: Final = 50_000
 """More would hold up the worker's event loop."""

@@ -17,11 +17,11 @@ from typing import Any, Final
 
 import msgspec
 
+from flowfabric.client.values import TypedDecoder, encode_json
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.worker.returned import name_of
 from flowfabric.worker.round_trip import find_loss
-from flowfabric.worker.values import TypedDecoder, encode_json
 
 COUNT_MAX: Final = 256
 """So many functions of a run are kept: they take room that its steps have, too. The task knows the others."""

@@ -15,12 +15,12 @@ from typing import Any, Final, cast
 import msgspec
 
 from flowfabric.client.flow_submitting import Submitted, since
+from flowfabric.client.values import TypedDecoder
 from flowfabric.contract import ids
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.flow import FlowCreate
 from flowfabric.worker.flows import Flow
 from flowfabric.worker.loading import import_place, split_reference
-from flowfabric.worker.values import TypedDecoder
 
 _ARGUMENTS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 EXAMPLE: Final = "app.py:digest"

@@ -15,12 +15,12 @@ from types import FunctionType, UnionType
 from typing import Any, Final, TypeVar, cast
 from weakref import WeakKeyDictionary
 
+from flowfabric.client.values import TypedDecoder, encode_json
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.telemetry import log
 from flowfabric.worker.errors import PermanentError, RetryableError
 from flowfabric.worker.round_trip import find_change
-from flowfabric.worker.values import TypedDecoder, encode_json
 
 _LOG: Final = log.get_logger("flowfabric.worker")
 _ANY: Final = TypedDecoder(Any, "what a step returns")

@@ -15,8 +15,8 @@ from functools import cache
 from pathlib import PurePath
 from typing import Annotated, Any, Final
 
+from flowfabric.client.models import as_model
 from flowfabric.payloads.files import File
-from flowfabric.worker.models import as_model
 
 _NO_HINTS: Final[Mapping[str, Any]] = {}
 

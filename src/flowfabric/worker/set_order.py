@@ -11,9 +11,9 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from flowfabric.worker import models
+from flowfabric.client import models
+from flowfabric.client.values import encode_json
 from flowfabric.worker.round_trip import fields_of
-from flowfabric.worker.values import encode_json
 
 _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 _SETS: Final = (set, frozenset)

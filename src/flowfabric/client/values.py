@@ -13,10 +13,10 @@ from typing import Any, Final, cast
 import msgspec
 from msgspec import inspect as msgspec_inspect
 
+from flowfabric.client import models
 from flowfabric.contract import payloads
 from flowfabric.contract.errors import Misuse
 from flowfabric.payloads.files import has_files, with_files
-from flowfabric.worker import models
 
 
 def _decode_hook(kind: type, value: Any) -> Any:
