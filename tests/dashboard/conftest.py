@@ -38,6 +38,7 @@ EXPECTED: Final = (
     "400 (Bad Request)",
     "401 (Unauthorized)",
     "404 (Not Found)",
+    "504 (Gateway Timeout)",
     "net::ERR_CONNECTION_REFUSED",
 )
 """The browser's own console lines about answers that a test provokes."""

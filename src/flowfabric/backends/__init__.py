@@ -96,9 +96,9 @@ async def connect(
             )
         case _:
             raise Misuse(
-                f"no store has the URL scheme {public_url(scheme)[:20]!r}: use sqlite:///file.db, sqlite:////absolute/file.db, "
-                "sqlite:///:memory:, valkey://host:port/0, valkey+cluster://host:port,host:port or "
-                "postgresql://host:port/database"
+                f"no store has the URL scheme {public_url(scheme)[:20]!r}: use sqlite:///file.db, "
+                "sqlite:////absolute/file.db, sqlite:///:memory:, valkey://host:port/0, "
+                "valkey+cluster://host:port,host:port or postgresql://host:port/database"
             )
 
 

@@ -103,7 +103,8 @@ class Questions:
         about = (await self._ff.stores.suspension.read_waitpoint(command)).about
         text = about.data.decode("utf-8", "replace") if about is not None else ""
         if len(text) > ABOUT_MAX:
-            text = f"You decide about {len(text):,} characters, and see only the first {ABOUT_MAX:,}: {text[:ABOUT_MAX]}"
+            warning = f"You decide about {len(text):,} characters, and see only the first {ABOUT_MAX:,}"
+            text = f"{warning}: {text[:ABOUT_MAX]}"
         return {
             "method": "elicitation/create",
             "params": {

@@ -60,7 +60,7 @@ function control({ type, value, isMissing }, shared) {
   const isText = typeof value === "string" || has("string");
   // The browser would change carriage returns.
   if (!isText || value?.includes("\r")) return jsonField({ ...shared, "data-as": "json", value: written(value) });
-  const text = { ...shared, "data-as": isNullable ? "optional" : "text", value: isMissing ? "" : value ?? "", dir: "auto", required: isMissing };
+  const text = { ...shared, "data-as": isNullable && value !== "" ? "optional" : "text", value: isMissing ? "" : value ?? "", dir: "auto", required: isMissing };
   if (value?.length > LONG || value?.includes("\n")) return h("textarea", { ...text, rows: 4 });
   return h("input", { ...text, type: type.format === "date" ? "date" : "text", placeholder: type.format === "date-time" ? "2027-01-31T09:00:00+01:00" : null, autocomplete: "off" });
 }

@@ -33,7 +33,7 @@ export function title(run, wait, page) {
   return [
     trail("runs", page.memory.ancestors),
     heading([run.kind, badge(state)], null,
-      may("submit") && h("a.button", { href: to("start", "", { from: run.execution_id, namespace: ofNamespace(run) }) }, "Edit and run again"),
+      may("submit") && !run.tags[UNDOES] && h("a.button", { href: to("start", "", { from: run.execution_id, namespace: ofNamespace(run) }) }, "Edit and run again"),
       operateButton(verb === "cancel" ? "Cancel" : rerun(), doIt, run.public_state === "failed" ? "main" : "")),
   ];
 }

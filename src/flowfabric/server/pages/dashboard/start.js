@@ -1,6 +1,6 @@
 // Starting a run from a form: the task's arguments, filled from its latest run, or from the one to run again.
 
-import { listRuns, listWorkers, readInput, readTask, startRun } from "./api.js";
+import { isFinal, listRuns, listWorkers, readInput, readTask, startRun } from "./api.js";
 import { now } from "./clock.js";
 import { h } from "./dom.js";
 import { inputFields, inputFrom, problemOf } from "./form.js";
@@ -53,7 +53,7 @@ async function send(event, data, page) {
     });
     go(to("runs", made.execution_id));
   } catch (error) {
-    if (error.status) memory.key = undefined;
+    if (isFinal(error)) memory.key = undefined;
     memory.problem = problemOf(error);
     page.draw();
   }
