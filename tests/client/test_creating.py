@@ -36,7 +36,12 @@ async def _many(client: Client) -> list[str]:
     return [run.id for run in await client.submit_many("resize", [{"number": number} for number in range(5)])]
 
 
-@pytest.mark.parametrize("submit", [_one, _many])
+async def _workflow(client: Client) -> list[str]:
+    run = await client.submit(flowfabric.App("images").workflow("all").add("resize", number=1))
+    return [run.id, *[info.execution_id async for info in client.list() if info.flow_id == run.id]]
+
+
+@pytest.mark.parametrize("submit", [_one, _many, _workflow])
 async def test_a_lost_answer_is_asked_for_again(tmp_path: Path, submit: Submit) -> None:
     """What was sent when the connection died is there once, under the id that its submitter is told."""
     with ValkeyServer(tmp_path) as server:
@@ -45,8 +50,13 @@ async def test_a_lost_answer_is_asked_for_again(tmp_path: Path, submit: Submit) 
             flowfabric.connect(f"valkey://127.0.0.1:{proxy.port}/0") as client,
         ):
             sent = asyncio.Event()
-            proxy.on_request = lambda data: sent.set() if b"_execution_create" in data else None
-            proxy.pass_replies.clear()
+
+            def hold_first_answer(data: bytes) -> None:
+                if b"_execution_create" in data and not sent.is_set():
+                    proxy.pass_replies.clear()
+                    sent.set()
+
+            proxy.on_request = hold_first_answer
             submitting = asyncio.ensure_future(submit(client))
             await asyncio.wait_for(sent.wait(), 10)
             proxy.cut()

@@ -8,9 +8,10 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import ExitStack
 from typing import Any
 
+import msgspec
 import pytest
 
-from flowfabric.client import transport
+from flowfabric.client import resend, transport
 from flowfabric.client.errors import ResultTimeout, SubmitManyFailed
 from flowfabric.client.facade import Client
 from flowfabric.client.http import HttpStores
@@ -45,6 +46,7 @@ from flowfabric.contract.lease import (
     LeaseRevoke,
     LeaseTaken,
 )
+from flowfabric.contract.operations import OPERATIONS, Repeatable
 from flowfabric.contract.payloads import Fence
 from flowfabric.contract.signal import SignalDeliver
 from flowfabric.contract.states import LaneState
@@ -95,6 +97,27 @@ async def test_a_create_whose_reply_is_lost_creates_once(
     assert isinstance(reply, ExecutionCreated if cut is Cut.REQUEST else ExecutionDuplicate)
     assert proxy.count("POST /v1/executions") == 2
     assert await count(stores) == 1
+
+
+async def test_usage_whose_reply_is_lost_counts_once(proxy: CuttingProxy, connect: Connect) -> None:
+    budgets = Client(connect()).budgets
+    await budgets.set("b", {"tokens": 10})
+    proxy.cut("POST /v1/budgets/b/usage", Cut.REPLY)
+    assert await budgets.report("b", {"tokens": 3})
+    assert proxy.count("POST /v1/budgets/b/usage") == 2
+    assert (await budgets.describe("b")).used == {"tokens": 3}
+
+
+def test_no_command_is_sent_again_without_its_key() -> None:
+    """An operation that a key makes repeatable gets one, or is sent once."""
+    for operation in OPERATIONS.values():
+        fields = msgspec.structs.fields(operation.command)
+        keys = {"report_id", "idempotency_key"}.intersection(field.name for field in fields)
+        if operation.repeatable is Repeatable.ID and keys:
+            command = resend.with_ids(
+                operation.command(**{each.name: None for each in fields if each.required})
+            )
+            assert resend.is_repeatable(operation, command) == bool(getattr(command, *keys)), operation.name
 
 
 async def test_a_submit_sent_twice_is_no_duplicate_to_its_caller(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import uuid
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Generic
 
 import msgspec
@@ -14,7 +14,7 @@ from flowfabric.client.submittable import ResultT, ResultT_co, Submittable
 from flowfabric.contract import ids, limits
 from flowfabric.contract.errors import Refused
 from flowfabric.contract.execution import ExecutionInfo, ExecutionReadInfo
-from flowfabric.contract.flow import FlowCreate, FlowDuplicate
+from flowfabric.contract.flow import FlowCreate, FlowCreated, FlowDuplicate
 from flowfabric.contract.flow_graph import FlowMember, in_turn
 from flowfabric.contract.ids import ExecutionId, Namespace
 from flowfabric.contract.policies import ExecutionPolicy
@@ -87,6 +87,7 @@ def since(members: Sequence[FlowMember], submitted_at_ms: int) -> tuple[FlowMemb
 
 async def submit_whole(
     client: Client,
+    create: Callable[[FlowCreate], Awaitable[FlowCreated | FlowDuplicate]],
     submitted: Submitted[ResultT],
     /,
     *,
@@ -111,7 +112,7 @@ async def submit_whole(
         priority=priority,
         tags=dict(tags or {}),
     )
-    created = await client.stores.flow.create(command)
+    created = await create(command)
     run = client.run(created.flow_id, part.task)
     # Without a key, a duplicate is this very submit, sent again after a lost reply.
     is_duplicate = bool(idempotency_key) and isinstance(created, FlowDuplicate)

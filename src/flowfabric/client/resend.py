@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 
 from flowfabric.contract import ids
+from flowfabric.contract.budget import BudgetReportUsage, BudgetReserve, BudgetSpend
 from flowfabric.contract.errors import (
     FlowFabricError,
     OutcomeUnknown,
@@ -26,6 +27,7 @@ from flowfabric.contract.execution import (
     ExecutionsCreated,
     ItemRefused,
 )
+from flowfabric.contract.flow import FlowCreate
 from flowfabric.contract.ids import AttemptId, ClaimId, ExecutionId, LeaseId, PartitionCounts
 from flowfabric.contract.lease import LeaseClaim, LeaseClaimGranted
 from flowfabric.contract.operations import Operation, Repeatable
@@ -98,6 +100,8 @@ def with_ids(
         return msgspec.structs.replace(command, execution_id=next(minted))
     if isinstance(command, SignalSend) and command.idempotency_key is None:
         return msgspec.structs.replace(command, idempotency_key=ids.mint_uuid())
+    if isinstance(command, BudgetReportUsage | BudgetSpend | BudgetReserve) and not command.report_id:
+        return msgspec.structs.replace(command, report_id=ids.mint_uuid())
     if isinstance(command, LeaseClaim) and command.claim_id is None:
         return msgspec.structs.replace(command, claim_id=ClaimId(ids.mint_uuid()))
     if isinstance(command, LeaseClaimGranted):
@@ -115,6 +119,10 @@ def tell_ids(error: OutcomeUnknown, command: msgspec.Struct) -> None:
         error.details["execution_id"] = command.execution_id
     elif isinstance(command, ExecutionCreateMany):
         error.details["execution_ids"] = [item.execution_id or "" for item in command.executions]
+    elif isinstance(command, FlowCreate) and command.flow_id is not None:
+        error.details["execution_id"] = command.flow_id
+    elif isinstance(command, BudgetReportUsage):
+        error.details["report_id"] = command.report_id
 
 
 def check_items(reply: ExecutionsCreated) -> None:
