@@ -13,7 +13,13 @@ from typing import Any
 from flowfabric import ResultTimeout, SubmitManyFailed, TaskCancelled, TaskExpired, TaskFailed
 from flowfabric.client.facade import Client
 from flowfabric.contract import budget, execution, quota, worker
-from flowfabric.contract.errors import ExecutionNotTerminal, FlowFabricError, ResourceExhausted, Unavailable
+from flowfabric.contract.errors import (
+    ExecutionNotTerminal,
+    FlowFabricError,
+    OutcomeUnknown,
+    ResourceExhausted,
+    Unavailable,
+)
 from flowfabric.contract.execution_changes import (
     ExecutionBlock,
     ExecutionChangePriority,
@@ -189,6 +195,36 @@ class Clients:
             }
             History.current.note("submitted", run.id, began=began, **about)
         self._runs[event["id"]].set_result(run and (client, run))
+
+    async def _without_keys(self, event: dict[str, Any]) -> None:
+        """Submit and report as most programs do: once, and without a key."""
+        client, app = self.of["default"], tasks.app(1)
+        outside = budget.BudgetCreate(budget_id="outside", hard={"calls": 1_000})
+        await asyncio.gather(
+            persist(lambda: client.stores.budget.create(outside)), pause(max(0, event["at"]))
+        )
+
+        async def send(name: str, call: Callable[[Any], Awaitable[Any]]) -> None:
+            step = f"{name} {History.current.count('', 'keyless')}"
+            least = most = 0
+            try:
+                await call([{"do": "step", "name": step, "seconds": 0}])
+                least = most = 1
+            except OutcomeUnknown:
+                most = 1
+            finally:
+                History.current.note("keyless", "", name=step, least=least, most=most)
+
+        def workflow(plan: Any) -> Any:
+            flow = app.workflow("workflow")
+            return flow.outcomes([flow.add(app.tasks["simple"], plan=each) for each in (plan, [])])
+
+        calls = {
+            "submit": lambda plan: client.submit(app.tasks["simple"], plan=plan),
+            "workflow": lambda plan: client.submit(workflow(plan)),
+            **{f"report{n}": lambda _: client.budgets.report("outside", {"calls": 1}) for n in range(3)},
+        }
+        await asyncio.gather(*(try_once(send(*each)) for each in calls.items()))
 
     async def _operate(self, event: dict[str, Any]) -> None:
         if "run" not in event:

@@ -54,6 +54,8 @@ class Outcome:
         self.runs: dict[str, Run] = {}
         """Without those that retention has removed."""
         self.budgets: list[tuple[str, Any]] = []
+        self.reported = 0
+        """Usage from outside of tasks."""
         self.spenders: dict[str, dict[str, Any]] = defaultdict(dict)
         """The usage of each namespace's budget, in each way of listing it."""
         self.is_clock_steady = not history.had(*CLOCK_FAULTS)
@@ -177,6 +179,8 @@ async def read_outcome(cluster: Any, history: History) -> Outcome:
             continue
     for namespace in cluster.namespaces:
         budgets = (await backend.budget.list(BudgetList(namespace=namespace))).budgets
+        outcome.reported += sum(each.used.get("calls", 0) for each in budgets)
+        budgets = [each for each in budgets if each.budget_id == "tokens"]
         outcome.budgets += [(namespace, each) for each in budgets]
         for by in ("execution", "kind", "time") * len(budgets):
             usage = BudgetListUsage(namespace=namespace, budget_id="tokens", by=by, most=limits.PAGE_MAX)

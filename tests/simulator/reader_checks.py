@@ -129,3 +129,17 @@ def check_histories(outcome: Outcome, history: History) -> None:
 
 
 CHECKS = [check for name, check in tuple(globals().items()) if name.startswith("check_")]
+
+
+def check_keyless_calls(outcome: Outcome, history: History) -> None:
+    """A call without a key has its effect once. After an error it has none, unless the outcome is called unknown."""
+    notes = history.notes["keyless"] if outcome.has_all_writes else []
+    for note in notes:
+        runs = {each.run for each in history.notes["begin"] if each.name == note.name}
+        if len(runs) > note.most:
+            history.violate("a submit has more runs than its caller was told", (note, runs))
+    reports = [each for each in notes if each.name.startswith("report")]
+    if reports and not sum(each.least for each in reports) <= outcome.reported <= sum(
+        each.most for each in reports
+    ):
+        history.violate("usage from outside counts wrongly", (outcome.reported, reports))

@@ -117,7 +117,12 @@ def draw(seed: str) -> list[Event]:
         if any(setup in each for each in events):
             event = {"act": "fault", "fault": fault, "t": chance.randrange(within_s), "x": 0}
             events.append(event | {"seconds": chance.choice([0.2, 3, 8])})
-    return [*events, *_meetings(events), *_at_scale(seed, kinds, items, operations_on_runs)]
+    return [
+        *events,
+        *_meetings(events),
+        *_without_keys(seed, events),
+        *_at_scale(seed, kinds, items, operations_on_runs),
+    ]
 
 
 def _at_scale(seed: str, kinds: list[str], items: list[str], operations: list[str]) -> list[Event]:
@@ -182,6 +187,15 @@ def _meetings(events: list[Event]) -> list[Event]:
         plan = [{"do": "gather", "name": "gather", "items": [call, failing]}]
         found.append(run | {"kind": "retried", "plan": plan, "t": max(0, deploy["t"] - 1)})
     return [each | {"id": f"a{number}"} for number, each in enumerate(found)]
+
+
+def _without_keys(seed: str, events: list[Event]) -> list[Event]:
+    """Return calls that are under way as a fault begins."""
+    chance = random.Random(f"{seed}/keyless")
+    faults = [each for each in events if each["act"] == "fault"][:2]
+    return [
+        {"act": "without_keys", "at": round(each["t"] + chance.uniform(-0.006, 0.003), 4)} for each in faults
+    ]
 
 
 def _into_faults(seed: str, faults: list[Event], items: list[str]) -> list[Event]:
