@@ -128,9 +128,6 @@ def check_histories(outcome: Outcome, history: History) -> None:
             history.violate("check has a finding for the same code", (verdict, note.t), note.run)
 
 
-CHECKS = [check for name, check in tuple(globals().items()) if name.startswith("check_")]
-
-
 def check_keyless_calls(outcome: Outcome, history: History) -> None:
     """A call without a key has its effect once. After an error it has none, unless the outcome is called unknown."""
     notes = history.notes["keyless"] if outcome.has_all_writes else []
@@ -143,3 +140,6 @@ def check_keyless_calls(outcome: Outcome, history: History) -> None:
         each.most for each in reports
     ):
         history.violate("usage from outside counts wrongly", (outcome.reported, reports))
+
+
+CHECKS = [check for name, check in tuple(globals().items()) if name.startswith("check_")]

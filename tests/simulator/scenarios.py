@@ -186,7 +186,15 @@ def _meetings(events: list[Event]) -> list[Event]:
         call["plans"] = [[{"do": "sleep", "name": "sleep", "seconds": 8}]]
         plan = [{"do": "gather", "name": "gather", "items": [call, failing]}]
         found.append(run | {"kind": "retried", "plan": plan, "t": max(0, deploy["t"] - 1)})
-    return [each | {"id": f"a{number}"} for number, each in enumerate(found)]
+    found = [each | {"id": f"a{number}"} for number, each in enumerate(found)]
+    if any(each.get("id") == "r5" and '"nested"' in json.dumps(each) for each in events):
+        plan = [
+            {"do": "nested", "name": "nested", "items": [stored]},
+            {"do": "sleep", "name": "saved", "seconds": 8},
+        ]
+        found.append(run | {"id": "saved", "kind": "simple", "plan": plan})
+        found.append({"act": "operate", "run": "saved", "t": 4, "ops": [{"op": "save_history", "x": 0}]})
+    return found
 
 
 def _without_keys(seed: str, events: list[Event]) -> list[Event]:
