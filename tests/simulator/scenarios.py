@@ -120,6 +120,7 @@ def draw(seed: str) -> list[Event]:
     return [
         *events,
         *_meetings(events),
+        *_meetings_with_operators(events),
         *_without_keys(seed, events),
         *_at_scale(seed, kinds, items, operations_on_runs),
     ]
@@ -186,14 +187,27 @@ def _meetings(events: list[Event]) -> list[Event]:
         call["plans"] = [[{"do": "sleep", "name": "sleep", "seconds": 8}]]
         plan = [{"do": "gather", "name": "gather", "items": [call, failing]}]
         found.append(run | {"kind": "retried", "plan": plan, "t": max(0, deploy["t"] - 1)})
-    found = [each | {"id": f"a{number}"} for number, each in enumerate(found)]
-    if any(each.get("id") == "r5" and '"nested"' in json.dumps(each) for each in events):
-        plan = [
-            {"do": "nested", "name": "nested", "items": [stored]},
-            {"do": "sleep", "name": "saved", "seconds": 8},
-        ]
-        found.append(run | {"id": "saved", "kind": "simple", "plan": plan})
-        found.append({"act": "operate", "run": "saved", "t": 4, "ops": [{"op": "save_history", "x": 0}]})
+    return [each | {"id": f"a{number}"} for number, each in enumerate(found)]
+
+
+def _meetings_with_operators(events: list[Event]) -> list[Event]:
+    """Return runs that an operator meets after an outer step, and after the undoing of a step with a key."""
+    step = {"do": "step", "name": "step", "seconds": 0}
+    slow = step | {"name": "slow", "seconds": 8}
+    meetings = {
+        "nested": ({"do": "nested", "name": "nested", "items": [step]}, {4: "save_history"}),
+        "keyed": (step | {"keyed": 1, "undo": "before"}, {4: "cancel", 20: "rerun"}),
+    }
+    sample, found = json.dumps([each for each in events if each.get("id") == "r5"]), []
+    for name, (item, operations) in meetings.items():
+        if f'"{name}"' in sample:
+            found.append(
+                {"act": "submit", "id": name, "namespace": "default", "kind": "simple", "plan": [item, slow]}
+            )
+            found += [
+                {"act": "operate", "run": name, "t": at, "ops": [{"op": op, "x": 0}]}
+                for at, op in operations.items()
+            ]
     return found
 
 
