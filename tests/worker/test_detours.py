@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import random
 import sys
@@ -28,6 +29,7 @@ from flowfabric.worker.journal import read_members
 SEEDS = range(int(os.environ.get("FLOWFABRIC_DETOUR_SEEDS", "8")))
 app = App("detours")
 sent: list[str] = []
+starts = itertools.count()
 
 
 @pytest.fixture
@@ -252,6 +254,23 @@ async def test_a_batch_that_raises_its_failures_at_the_end_pays_once_for_each_it
     assert await finish(ff, batch, items, at_once) == (texts, [])
     reported = [f"failed {number}" for number, item in enumerate(items) if all(item[2:])]
     assert Counter(sent) == Counter(texts + reported)
+
+
+@app.task(retries=1, backoff="1s")
+async def calls_between_tries(ctx: Context) -> None:
+    async def beside() -> None:
+        await ctx.sleep("rest", 1)
+        await ctx.call(notify, f"at start {next(starts)}")
+
+    await asyncio.gather(
+        ctx.using(retries=1, backoff="1m").step("work", number_in, "x1"[ctx.retry_count]), beside()
+    )
+
+
+async def test_a_failed_try_begins_no_detour(ff) -> None:
+    """The task has not seen it, so a call beside it keeps its number, whatever its arguments are."""
+    await (await ff.submit(calls_between_tries)).result()
+    assert len(sent) == 1
 
 
 @app.task

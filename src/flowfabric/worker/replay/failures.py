@@ -168,7 +168,9 @@ class Failures:
         again = {part for group in groups if group[0] not in recovered for part in group}
         for find_more in self.followers:
             again.update(find_more(again))
-        notes = self.detours.notes(self._run.lease.lease_epoch, again, [*errors, error.__context__])
+        # The handler sees only the last try of a step, and the cancels of its tries.
+        unseen = {part for group in self.together.values() for part in group[:-1] if not is_given_up(part)}
+        notes = self.detours.notes(self._run.lease.lease_epoch, again - unseen, [*errors, error.__context__])
         again -= {each.name for each in self._unsaved if not self._journal.had(each.name)}
         if again or notes or self._cleanups:
             await self._journal.forget_failures(again, self._cleanups, notes)
