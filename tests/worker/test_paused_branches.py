@@ -298,3 +298,33 @@ async def test_a_cleanup_stores_nothing_while_its_task_pauses(ff, cleanup) -> No
     await ff.advance(seconds=1)
     journal = await ff.backend.step.list(StepList(execution_id=run.id))
     assert ([each.key for each in journal.waitpoints], journal.steps, paid) == (["answer"], (), [])
+
+
+@app.task
+async def cleans_up_by_a_queue(ctx: Context, how: str) -> int:
+    queue = asyncio.Queue[int]()
+
+    async def produce() -> None:
+        step = ctx.step("produce", int, "7")
+        await queue.put(await (asyncio.create_task(step) if how == "group" else step))
+
+    try:
+        await ctx.sleep("rest", "1h")
+    finally:
+        if how == "group":
+            async with asyncio.TaskGroup() as group:
+                group.create_task(produce())
+                value = await queue.get()
+        else:
+            branch = asyncio.create_task(produce())
+            value = await queue.get()
+            await branch
+    return value
+
+
+@pytest.mark.parametrize("how", ["group", "task"])
+async def test_a_cleanup_does_not_wait_for_ever_for_a_stopped_branch(ff, how) -> None:
+    run = await ff.submit(cleans_up_by_a_queue, how)
+    await ff.advance(minutes=2)
+    assert await run.state == "suspended"
+    assert await run.result() == 7

@@ -14,6 +14,8 @@ Branches = Mapping[Task, Task | None]
 
 ROUNDS_BEFORE_PAUSE: Final = 20
 """Rounds of the event loop in which a handler acts on its last event, before a pause stops it."""
+CLEANUP_WAITS_S: Final = 60.0
+"""How long a cleanup in a pause may go on after one of its branches was refused a step or wait."""
 
 
 def with_creators(branches: Branches | None, tasks: Iterable[Task | None]) -> list[Task]:
