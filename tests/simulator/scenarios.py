@@ -179,6 +179,10 @@ def _meetings(events: list[Event]) -> list[Event]:
             call = {"do": "call", "how": "call", "catch": 0, "unnamed": 1, "kinds": ["simple"], "plans": [[]]}
             items = [failing, *(call | {"name": f"call{number}"} for number in range(3))]
             found.append(run | {"kind": "retried", "plan": [{"do": "hold", "name": "hold", "items": items}]})
+        elif each.get("id") == "r6" and '"spend"' in json.dumps(each):
+            paying = {"do": "spend", "name": "paying", "tokens": 1, "seconds": 1}
+            items = [paying, {"do": "delay", "name": "delay", "seconds": 1}]
+            found.append(run | {"plan": [{"do": "gather", "name": "gather", "items": items}]})
         elif each.get("id") == "r4" and '"blocking"' in json.dumps(each):
             slow = {"seconds": 9, "blocking": 1, "retries": 0, "backoff": 1, "timeout": 2, "undo": "before"}
             found.append(run | {"kind": "simple", "plan": [failing | slow | {"keyed": 1}]})
