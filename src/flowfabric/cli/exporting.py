@@ -17,7 +17,6 @@ from flowfabric.cli.command import Session
 from flowfabric.cli.listing import Kind, NamespaceName, Tag, read_since
 from flowfabric.cli.options import argument, one_tag, option
 from flowfabric.cli.table_files import open_table
-from flowfabric.client.merged_results import read_context, read_result
 from flowfabric.contract import ids
 from flowfabric.contract.backend import Stores
 from flowfabric.contract.errors import Corrupt, ExecutionNotFound, ExecutionNotTerminal
@@ -157,6 +156,7 @@ async def _rows(
 
 async def _row(stores: Stores, info: ExecutionInfo, gaps: _Gaps) -> dict[str, Any] | None:
     """Return a run's row; None when it has been deleted, or runs again."""
+    from flowfabric.client.merged_results import read_context, read_result
     from flowfabric.payloads.reading import is_encoded
 
     run = info.execution_id
@@ -254,6 +254,8 @@ async def _sum(
 
 async def _group_of_caller(stores: Stores, caller: str | None, by: str, known: dict[str, str]) -> str:
     """Return the tag or argument of the nearest caller or workflow that has it; empty when none has."""
+    from flowfabric.client.merged_results import read_context
+
     if len(known) > CALLERS_MAX:
         known.clear()
     passed: list[str] = []
