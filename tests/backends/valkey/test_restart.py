@@ -112,7 +112,7 @@ async def test_a_server_that_forgot_everything_is_served_again(tmp_path: Path) -
                 await kill_and_start(server)
             await load.progress()
             seen = await load.finish()
-            assert load.unavailable
+            assert seen.lost  # calls may outlast a quick restart without an error
             await judge(load.backend, seen, kept=False)
 
 
