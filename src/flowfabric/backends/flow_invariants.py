@@ -132,7 +132,7 @@ def _check_edges(members: Mapping[ExecutionId, Kin]) -> Iterator[Found]:
             )
             yield member.execution_id, (_EDGES, said)
         waits = {(upstream, member.execution_id) for upstream in member.upstreams}
-        if len(waits) != relations.upstreams or not waits <= leads:
+        if len(member.upstreams) != relations.upstreams or not waits <= leads:
             said = f"it has {relations.upstreams} edges, of which {len(waits & leads)} have both ends"
             yield member.execution_id, (_EDGES, said)
         leads -= waits

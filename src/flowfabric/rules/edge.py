@@ -108,7 +108,8 @@ def stage(view: View, command: EdgeStage, *, revision: int, closes_cycle: bool) 
         edges=flow.relations.edges + 1,
         blame=flow.relations.blame - was_blamed,
     )
-    downstream.relate(upstreams=position + 1)
+    late = downstream.relations.late_upstreams + has_started(downstream)
+    downstream.relate(upstreams=position + 1, late_upstreams=late)
     regroup(view, downstream)
     count(view, upstream)
     settle(view, [upstream.id, downstream.id])
@@ -132,7 +133,8 @@ def set_policy(view: View, command: EdgeSetPolicy) -> EdgeGroup:
         if is_decided or relations.succeeded or has_started(downstream) or downstream.is_ended:
             raise EdgeGroupPolicyFixed
         downstream.relate(need=command.need, lets_run=lets_run)
-        regroup(view, downstream)
+        if relations.upstreams:  # else its delay still keeps it from starting without its edges
+            regroup(view, downstream)
     return group_of(downstream)
 
 

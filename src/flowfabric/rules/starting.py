@@ -26,7 +26,7 @@ def admit(parent: Subject, member: Subject) -> bool:
 def note_if_stale(parent: Subject, member: Subject) -> bool:
     """Say whether a member may count failures from before its workflow's rerun, and note that for further visits."""
     flow, own = parent.relations, member.relations
-    is_reopening = flow.reopens and flow.visited < flow.to_visit
+    is_reopening = flow.has_begun and flow.reopens and flow.visited < flow.to_visit
     if own.takes_failures and own.failed and not member.is_ended and (is_reopening or flow.stale_ends):
         parent.relate(stale_ends=flow.stale_ends or "found")
         return True

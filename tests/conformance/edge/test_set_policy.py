@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from flowfabric.contract import limits
 from flowfabric.contract.errors import EdgeGroupPolicyFixed, ExecutionNotInFlow
 from tests.conformance.edge.test_stage import edge
 from tests.conformance.flow.building import opened, run, states
@@ -26,3 +27,13 @@ async def test_any_of(world: World) -> None:
     await world.refused(
         ExecutionNotInFlow, world.edge.set_policy(flow_id=flow, downstream_execution_id=UNKNOWN)
     )
+
+
+async def test_a_policy_before_the_edges_leaves_the_delay(world: World) -> None:
+    flow, made = await opened(world, "a")
+    late = await world.create(execution_id=f"{flow[:-4]}ffff", delay_until_ms=limits.TIMESTAMP_MAX_MS)
+    await world.flow.add(flow_id=flow, execution_id=late, name="late")
+    await world.edge.set_policy(flow_id=flow, downstream_execution_id=late, need=1)
+    assert await run(world) == ["a"]
+    await world.edge.stage(**edge(flow, 1, made["a"], late))
+    assert await run(world) == ["late"]

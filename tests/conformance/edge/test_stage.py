@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from flowfabric.contract import limits
 from flowfabric.contract.edge import EdgeKnown
 from flowfabric.contract.errors import (
@@ -80,3 +82,45 @@ async def test_two_that_would_close_a_cycle(world: World) -> None:
         world.edge.stage(**edge(flow, 1, a, b)), world.edge.stage(**edge(flow, 2, b, a))
     )
     assert sorted(type(each).__name__ for each in outcomes) == ["CycleDetected", "EdgeStaged"]
+
+
+async def test_a_late_edge_changes_no_input(world: World) -> None:
+    """A member that has started keeps the input of its steps. The edge counts for its rerun."""
+    flow, made = await opened(world, "a", "b")
+    lease = await world.claim_one()
+    started, (other,) = lease.execution_id, set(made.values()) - {lease.execution_id}
+    await world.edge.stage(**edge(flow, 1, other, started, data_passing_ref="all"))
+    (name,) = await run(world)
+    assert (await world.execution.read_context(started)).input == lease.input
+    await world.execution.complete(lease)
+    await world.execution.replay(started)
+    assert (await world.execution.read_context(started)).input == payload(f'"{name}"')
+
+
+async def test_a_second_edge_between_two_members(world: World) -> None:
+    """It may pass the result to a second place."""
+    flow, made = await opened(world, "a")
+    late = await world.create(execution_id=f"{flow[:-4]}ffff", input=payload("{}"))
+    await world.flow.add(flow_id=flow, execution_id=late, name="late")
+    for number, into in enumerate(("/x", "/y")):
+        await world.edge.stage(**edge(flow, number, made["a"], late, data_passing_ref=into))
+    assert await run(world) == ["a", "late"]
+    assert (await world.execution.read_context(late)).input == payload('{"x":"a","y":"a"}')
+
+
+@pytest.mark.parametrize("given", ["at its creation", "before the edge", "after the edge"])
+@pytest.mark.parametrize("is_released", [False, True])
+async def test_a_deadline_stays(world: World, given: str, *, is_released: bool) -> None:
+    """Only the deadline of a policy counts from the end of the wait."""
+    flow, made = await opened(world, "a")
+    deadline = {"deadline_at_ms": world.now_ms + 5_000}
+    late = await world.create(execution_id=f"{flow[:-4]}ffff", **deadline if "creation" in given else {})
+    await world.flow.add(flow_id=flow, execution_id=late, name="late")
+    if "before" in given:
+        await world.execution.set_deadline(late, **deadline)
+    await world.edge.stage(**edge(flow, 1, made["a"], late))
+    if "after" in given:
+        await world.execution.set_deadline(late, **deadline)
+    await run(world, most=is_released)
+    await world.advance(5_000)
+    assert (await states(world, flow))["late"] == "expired"

@@ -63,10 +63,10 @@ async def state(world: World, flow: Any) -> str:
     return (await world.flow.describe(flow_id=flow)).flow_state.value
 
 
-async def opened(world: World, *names: str) -> tuple[ExecutionId, dict[str, ExecutionId]]:
+async def opened(world: World, *names: str, **fields: Any) -> tuple[ExecutionId, dict[str, ExecutionId]]:
     """Make an open flow with members that are not claimable before its edges are there."""
     flow = await flow_id(world)
-    await world.flow.create(flow_id=flow, flow_kind="f")
+    await world.flow.create(flow_id=flow, flow_kind="f", **fields)
     last = int(flow[-4:], 16)
     made = {
         name: ExecutionId(f"{flow[:-4]}{(last + number) % 65_536:04x}")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import pytest
 
 from flowfabric.contract import limits
@@ -17,7 +19,7 @@ from flowfabric.contract.errors import (
 from flowfabric.contract.flow import AlreadyMember, MemberAdded
 from flowfabric.contract.ids import mint_uuid
 from tests.conformance.flow.building import flow_id, member, opened, run, state, states
-from tests.conformance.world import World
+from tests.conformance.world import World, policy
 
 
 async def test_adding(world: World) -> None:
@@ -91,3 +93,35 @@ async def test_a_quorum_waits_for_its_edges(world: World, need: int) -> None:
         await world.advance(0)
         assert await states(world, flow) == {**dict.fromkeys("abc", "waiting"), "quorum": "waiting_children"}
     assert (await run(world))[need] == "quorum"
+
+
+@pytest.mark.parametrize("end", ["cancel", "deadline"])
+async def test_a_late_member_takes_no_stop_back(world: World, end: str) -> None:
+    flow, _ = await opened(world, "a")
+    if end == "cancel":
+        await world.flow.cancel(flow_id=flow)
+    else:
+        await world.execution.set_deadline(flow, deadline_at_ms=1)
+    await world.advance(0)
+    late = await world.create(execution_id=f"{flow[:-4]}fffe")
+    await world.refused(FlowAlreadyTerminal, world.flow.add(flow_id=flow, execution_id=late))
+
+
+async def test_late_members_are_no_reruns(world: World) -> None:
+    """Any number of them open the workflow again."""
+    flow, _ = await opened(world, "a", policy=policy(max_replay_count=1))
+    for number in range(3):
+        await run(world)
+        await world.advance(limits.FLOW_RESTS_MAX_MS)
+        late = await world.create(execution_id=f"{flow[:-4]}fff{number}")
+        await world.flow.add(flow_id=flow, execution_id=late, name=str(number))
+        assert await state(world, flow) == "running"
+
+
+@pytest.mark.parametrize("count", [1, 2, 3])
+async def test_a_workflow_is_no_part_of_itself(world: World, count: int) -> None:
+    prefix = (await flow_id(world))[:-1]
+    flows = [(await world.flow.create(flow_id=f"{prefix}{n}", flow_kind="f")).flow_id for n in range(count)]
+    for outer, inner in pairwise(flows):
+        await world.flow.add(flow_id=outer, execution_id=inner)
+    await world.refused(ExecutionAlreadyInFlow, world.flow.add(flow_id=flows[-1], execution_id=flows[0]))

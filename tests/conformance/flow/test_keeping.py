@@ -157,3 +157,35 @@ async def test_calls_before_a_rerun_go(world: World, members) -> None:
     for _ in range(3):
         await world.advance(MONTH_MS)
     await world.refused(ExecutionNotFound, world.execution.describe(last.execution_id))
+
+
+@pytest.mark.parametrize("rerun", ["workflow", "member"])
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_results_stay_for_a_rerun(world: World, rerun: str, *, is_nested: bool) -> None:
+    """A rerun may outlast the retention that counted from the first end."""
+    flow, first = await flow_id(world), (member("a"),)
+    if is_nested:
+        first = (member("a", is_flow=True, answer="inner"), member("inner", within="a"))
+    await world.flow.create(flow_id=flow, flow_kind="f", members=(*first, member("b", "a>all")))
+    await run(world, failing="b")
+    made = await ids_of(world, flow)
+    before = (await world.execution.read_context(made["b"])).input
+    await world.execution.replay(flow if rerun == "workflow" else made["b"])
+    await world.advance(MONTH_MS)
+    assert (await world.execution.read_context(made["b"])).input == before
+    assert await run(world) == ["b"]
+    await world.advance(MONTH_MS)
+    for each in (flow, *made.values()):
+        await world.refused(ExecutionNotFound, world.execution.read_info(each))
+
+
+async def test_skipped_members_stay_for_a_rerun(world: World) -> None:
+    """Their workflow waits for a member that is rerun."""
+    flow = await flow_id(world)
+    members = (member("a"), member("inner", "a", is_flow=True), member("b", within="inner"))
+    await world.flow.create(flow_id=flow, flow_kind="f", members=members)
+    await run(world, failing="a")
+    await world.execution.replay(flow)
+    await world.advance(MONTH_MS)
+    assert await run(world) == ["a", "b"]
+    assert await state(world, flow) == "completed"
