@@ -43,6 +43,7 @@ from tests.simulator.cluster import Cluster
 from tests.simulator.history import History
 from tests.simulator.loop import Loop, Process, now, pause
 from tests.simulator.network import Stores
+from tests.simulator.stepwise import Builder
 
 BY_OPERATOR = "by an operator"
 PATIENCE_S = 30
@@ -185,6 +186,14 @@ class Clients:
         if event.get("is_joined"):  # its result is not that of a task
             last = flow.outcomes([last, *parts[:1]]) if event["join"] == "all" else flow.first([last])
         await self._send(event, lambda client: client.submit(last, idempotency_key=f"workflow {event['id']}"))
+
+    async def _build_workflow(self, event: dict[str, Any]) -> None:
+        builder = Builder(client := self.of["default"], event, persist)
+        await builder.open()
+        self._runs[event["id"]].set_result((client, client.run(builder.flow)))
+        await builder.fill()
+        if "keep_ms" in event:
+            await builder.watch()
 
     async def _send(self, event: dict[str, Any], submit: Callable[[Client], Awaitable[Any]]) -> None:
         client, began = self.of[event["namespace"]], now()

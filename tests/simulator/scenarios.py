@@ -123,6 +123,7 @@ def draw(seed: str) -> list[Event]:
         *_meetings_with_operators(events),
         *_without_keys(seed, events),
         *_at_scale(seed, kinds, items, operations_on_runs),
+        *_stepwise(seed, kinds, items),
     ]
 
 
@@ -148,6 +149,31 @@ def _at_scale(seed: str, kinds: list[str], items: list[str], operations: list[st
         call = {"do": "call", "name": "callw", "kinds": [chance.choice(kinds)], "plans": plans}
         wide["plan"].insert(0, call | drawer.maybe(1, how=["map", "map", "workflow"], catch=[0, 1]))
     return [*events, wide, *drawer.actions(wide, operations)]
+
+
+def _stepwise(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
+    """Return a workflow that is built member by member. Some are kept so briefly that a rerun outlasts that."""
+    chance = random.Random(f"{seed}/stepwise")
+    if chance.random() < 0.5:
+        return []
+    drawer = _Drawer(chance, kinds, items)
+    plans = [drawer.plan(2, f"m{member}.") for member in range(4)]
+    built = {"act": "build_workflow", "id": "s", "plans": plans, "kind": "retried"}
+    built |= drawer.maybe(1, t=range(SECONDS - 10), x=range(10**6)) | drawer.maybe(
+        0.5, kind=["brief"], keep_ms=[5_000]
+    )
+    operations = ["cancel", "rerun", "start_over", "cancel_workflow", "deadline", "fail", "complete", "read"]
+    actions = (
+        {
+            "act": "operate",
+            "run": "s",
+            "t": built["t"] + chance.randrange(20),
+            "ops": [_operation(chance, operations)],
+        }
+        | drawer.maybe(0.5, below=range(10**6))
+        for _ in range(chance.randrange(5))
+    )
+    return [built, *actions]
 
 
 def _meetings(events: list[Event]) -> list[Event]:

@@ -37,6 +37,7 @@ from tests.simulator import (
     planting,
     reader_checks,
     run_checks,
+    stepwise,
     store_checks,
     task_checks,
 )
@@ -239,7 +240,7 @@ class Simulation:
                 await try_once(self.clients.of["default"].run(root).cancel("too many retries"))
 
     async def _check(self, outcome: Outcome) -> None:
-        for module in (run_checks, attempt_checks, task_checks, limit_checks, reader_checks):
+        for module in (run_checks, attempt_checks, task_checks, limit_checks, reader_checks, stepwise):
             for check in module.CHECKS:
                 check(outcome, self.history)
         await store_checks.check_store(self.cluster, self.history)

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import functools
 import inspect
+import math
 from typing import Any
 
 from flowfabric import (
@@ -106,6 +107,7 @@ async def effect(run: str, item: Item, epoch: int, names: list[str]) -> str:
         raise PermanentError("it cannot be done")
     if number <= item.get("failures", 0):
         is_followed = not item.keys() & {"may_be_cut", "may_restart"} and number <= item.get("retries", 0)
+        is_followed &= now() - began < (item.get("timeout") or math.inf)  # else its backoff has begun before
         history.note("try_fails", run, name=name, epoch=epoch, backoff=is_followed and item["backoff"])
         if "leaks" in item and Thread.current() is None:
             raise asyncio.CancelledError

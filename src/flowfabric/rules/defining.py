@@ -244,6 +244,9 @@ def change_budget(book: Book, command: BudgetChange) -> BudgetStatus:
         changes |= {"resets": "", "timezone": ""}
     if command.resets:
         changes |= {"resets": command.resets, "timezone": command.timezone, "reset_interval_ms": 0}
+    if "resets" in changes:
+        for place, standing in book.standings(key).items():  # periods that have ended stay ended
+            book.stand(place, standing)
     book.define(key, replace(limit, **changes))
     return describe_budget(book, command)
 
@@ -277,6 +280,7 @@ def describe_budget(book: Book, command: BudgetById) -> BudgetStatus:
 def _budget_status(book: Book, key: str, limit: Limit, everybody: Sequence[Holder]) -> BudgetStatus:
     standing = book.standing(key)
     found = [*book.standings(key).values()] if limit.per else [standing]
+    breached = max(found, key=lambda each: each.last_breach_at_ms or 0)
     dimensions = dict.fromkeys((*limit.hard, *limit.soft))
     return BudgetStatus(
         budget_id=limit.name,
@@ -294,8 +298,8 @@ def _budget_status(book: Book, key: str, limit: Limit, everybody: Sequence[Holde
         next_reset_at_ms=rules.next_reset_ms(limit, standing),
         breach_count=sum(each.breaches for each in found),
         soft_breach_count=sum(each.soft_breaches for each in found),
-        last_breach_at_ms=standing.last_breach_at_ms,
-        last_breach_dimension=standing.last_breach_dimension,
+        last_breach_at_ms=breached.last_breach_at_ms,
+        last_breach_dimension=breached.last_breach_dimension,
         holders=holders(everybody, key),
         created_at_ms=limit.created_at_ms,
     )

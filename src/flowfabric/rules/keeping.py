@@ -12,18 +12,24 @@ def kept_until_ms(view: View, subject: Subject, parent: Subject | None) -> int:
 
     What may have to be undone stays for the task that does so.
     """
-    retention_ms = subject.definition.policy.retention_ms
-    until_ms = view.now_ms + (retention_ms if retention_ms is not None else limits.RETENTION_DEFAULT_MS)
+    until_ms = view.now_ms + _retention_ms(subject)
     if parent is None:
         return until_ms
     if not parent.is_ended:
         return limits.TIMESTAMP_MAX_MS
+    if is_flow(subject) and not parent.has_succeeded:  # a rerun goes on with it, and no `keep` applies to it
+        until_ms = max(until_ms, view.now_ms + _retention_ms(parent))
     # A rerun reads in the undoing which steps to do again.
     if is_flow(parent) or (subject.relations.undoes and parent.relations.was_undone):
         until_ms = max(until_ms, parent.record.retention_due_at_ms or 0)
     if _is_for_undoing(subject, parent):
         until_ms = max(until_ms, _to_undo_until_ms(view, subject, parent))
     return until_ms
+
+
+def _retention_ms(subject: Subject) -> int:
+    retention_ms = subject.definition.policy.retention_ms
+    return retention_ms if retention_ms is not None else limits.RETENTION_DEFAULT_MS
 
 
 def _is_for_undoing(subject: Subject, parent: Subject) -> bool:

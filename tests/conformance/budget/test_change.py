@@ -37,3 +37,11 @@ async def test_refusals(world: World) -> None:
 async def test_unknown(world: World) -> None:
     """Only what exists can be changed."""
     await world.refused(BudgetNotFound, world.budget.change(budget_id="b", hard={"tokens": 1}))
+
+
+async def test_a_longer_period_brings_no_usage_back(world: World) -> None:
+    await world.budget.create(budget_id="b", hard={"tokens": 10}, reset_interval_ms=60_000)
+    await world.budget.report_usage(budget_id="b", usage={"tokens": 10})
+    await world.advance(90_000)
+    await world.budget.change(budget_id="b", reset_interval_ms=600_000)
+    assert (await world.budget.describe(budget_id="b")).used == {"tokens": 0}

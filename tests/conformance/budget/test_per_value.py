@@ -82,3 +82,10 @@ async def test_who_spent_in_this_period(world: World) -> None:
     for by, name in (("spender", "bob"), ("value", "a")):
         (spent,) = (await world.budget.list_usage(budget_id="b", by=by)).spent
         assert (spent.name, spent.used, spent.last_at_ms) == (name, {"tokens": 2}, world.now_ms)
+
+
+async def test_the_last_breach_is_that_of_any_value(world: World) -> None:
+    await world.budget.create(budget_id="b", hard={"tokens": 10}, per="tenant")
+    await world.budget.report_usage(budget_id="b", usage={"tokens": 11}, value="acme")
+    found = await world.budget.describe(budget_id="b")
+    assert (found.last_breach_dimension, found.last_breach_at_ms) == ("tokens", world.now_ms)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from flowfabric.contract.errors import ExecutionNotFound
+from flowfabric.contract.errors import ExecutionNotFound, IdempotencyConflict
 from flowfabric.contract.relations import UNDOES_TAG
 from flowfabric.contract.states import FailureClass, PublicState
 from tests.conformance.flow.building import flow_id, ids_of, member, run, state
@@ -189,3 +189,28 @@ async def test_skipped_members_stay_for_a_rerun(world: World) -> None:
     await world.advance(MONTH_MS)
     assert await run(world) == ["a", "b"]
     assert await state(world, flow) == "completed"
+
+
+async def test_an_id_comes_again_while_a_member_is_kept(world: World) -> None:
+    """The new workflow would never hear of that member's end."""
+    members = (member("a", policy=policy(retention_ms=2 * MONTH_MS)), member("b", "a"))
+    same = {"flow_id": await flow_id(world), "flow_kind": "f", "members": members}
+    await world.flow.create(**same)
+    await run(world)
+    await world.advance(MONTH_MS)
+    with pytest.raises(IdempotencyConflict, match="earlier workflow"):
+        await world.flow.create(**same)
+
+
+async def test_a_map_stays_as_long_as_its_failed_caller(world: World) -> None:
+    """The rerun repeats only the members that have failed."""
+    caller = await world.create(policy=policy(retention_ms=2 * MONTH_MS))
+    call = {"name": "map", "members": (member("a"), member("b"))}
+    lease = await world.claim_one()
+    await world.flow.call(lease, **call)
+    await run(world, failing="b")
+    await world.execution.fail(lease, failure_class=FailureClass.PERMANENT)
+    await world.advance(MONTH_MS)
+    await world.execution.replay(caller)
+    await world.flow.call(await world.claim_one(), **call)
+    assert await run(world) == ["b"]
