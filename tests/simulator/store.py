@@ -10,6 +10,7 @@ import random
 import sqlite3
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -19,7 +20,7 @@ from flowfabric.backends.sqlite import backend as sqlite_backend, opening
 from flowfabric.backends.sqlite.ledger import SqliteLedger
 from flowfabric.backends.sqlite.wal import REFUSE_BYTES
 from flowfabric.backends.sqlite.writer import Writer
-from flowfabric.contract.errors import OutcomeUnknown, Unavailable
+from flowfabric.contract.errors import OutcomeUnknown, ResourceExhausted, Unavailable
 from tests.simulator.loop import EPOCH_S, PROCESS, Loop, Process, now
 from tests.simulator.records import Records
 
@@ -110,6 +111,10 @@ class _Writer(Writer):
         self._foreign_commits = -1
         self._changes = 0
         self._transaction: Any = None
+
+    def post(self, run: Any) -> None:
+        with suppress(ResourceExhausted):  # only the simulated SQLite refuses like that
+            super().post(run)
 
     def _submit(self, job: Any) -> None:
         store = self._store

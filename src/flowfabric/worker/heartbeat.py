@@ -14,6 +14,7 @@ import asyncio
 import sys
 import threading
 import traceback
+from collections import deque
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from typing import Final, TypeGuard
@@ -56,6 +57,7 @@ BLOCKED_WARNING_S: Final = 1.0
 TAKEN_FOR_DEAD: Final = frozenset({LeaseExpired.code, StaleLease.code})
 """Reasons of a loss after which others may count this worker as dead, until it is heard of."""
 LISTEN_MS: Final = 20_000
+EARLY_LOSSES_MAX: Final = 128
 EARLIER_SERVER_PAUSE_S: Final = 60.0
 """Pause before a server without `worker.listen` is tried again."""
 
@@ -111,6 +113,8 @@ class LeaseKeeper:
         self._now = clock_of(self._watched)
         self._watched_thread = threading.get_ident()
         self._held: dict[str, HeldLease] = {}
+        self._early_losses: deque[ExecutionId] = deque(maxlen=EARLY_LOSSES_MAX)
+        """Runs that were not held when their loss was heard: that may overtake the answer to a claim."""
         self._calls: set[asyncio.Task[None]] = set()
         self._beat_at = self._now()
         self._heart_beating = False
@@ -150,6 +154,9 @@ class LeaseKeeper:
     def hold(self, held: HeldLease) -> None:
         """Renew this lease from now on."""
         self._held[held.lease.lease_id] = held
+        if held.lease.execution_id in self._early_losses:
+            self._early_losses.remove(held.lease.execution_id)
+            self._check((held.lease.execution_id,))
 
     @property
     def leases(self) -> tuple[str, ...]:
@@ -199,9 +206,12 @@ class LeaseKeeper:
 
     def _check(self, execution_ids: Collection[ExecutionId]) -> None:
         """Find out at once about leases that may have ended."""
+        unheld = dict.fromkeys(execution_ids)
         for held in tuple(self._held.values()):
             if held.lease.execution_id in execution_ids:
+                unheld.pop(held.lease.execution_id, None)
                 held.renew_now()
+        self._early_losses.extend(unheld)
         if self._loop is not None and self._stores is not None:
             with suppress(RuntimeError):  # the thread has ended by itself
                 self._loop.call_soon_threadsafe(self._tick, self._stores)
@@ -304,7 +314,8 @@ class LeaseKeeper:
             metrics.lease_renewed("error")
             self._count_failure(held, str(error) or "no answer in time")
         else:
-            held.note_renewal(asked_at, renewed.lease_expires_at_ms)
+            # A notice of its loss may have overtaken this answer. Then the next renewal stays due.
+            held.note_renewal(min(asked_at, held.asked_at), renewed.lease_expires_at_ms)
             metrics.lease_renewed("ok")
         finally:
             held.renewing = False
