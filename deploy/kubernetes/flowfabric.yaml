@@ -2,6 +2,7 @@
 # Change the image, the host of the store, and the app's path. Make the secrets first:
 #   kubectl create -n flowfabric secret generic flowfabric --from-file=store-password --from-file=token
 # A new password or token is read from there by itself, about a minute after the secret has changed.
+# Approval links and callbacks also take FF_WAITPOINT_HMAC_SECRET and FF_PUBLIC_URL at the servers.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -120,6 +121,7 @@ spec:
             - { name: scratch, mountPath: /tmp }
       volumes:
         - name: secrets
-          secret: { secretName: flowfabric, defaultMode: 0440 }
+          # Tasks get no password of the store.
+          secret: { secretName: flowfabric, defaultMode: 0440, items: [{ key: token, path: token }] }
         - name: scratch
           emptyDir: {}

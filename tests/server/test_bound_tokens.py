@@ -11,7 +11,7 @@ import pytest
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.operations import OPERATIONS
 from flowfabric.server.access import Tokens
-from flowfabric.server.setting_values import read_token_file
+from flowfabric.server.setting_values import read_token_file, read_tokens
 from flowfabric.server.tokens import read_token
 from tests.server.conftest import Start
 from tests.server.talking import Site
@@ -186,6 +186,23 @@ def test_a_comment_is_no_token(comment: str, tmp_path: Path) -> None:
     assert read_token_file("the file", path) == (SECRET,)
     path.write_text(f"#{SECRET}\n")
     assert read_token_file("the file", path) == (f"#{SECRET}",)
+
+
+def test_a_line_of_marks_is_no_secret(tmp_path: Path) -> None:
+    path = tmp_path / "tokens"
+    path.touch(mode=0o600)
+    path.write_text("#" * 40)
+    with pytest.raises(Misuse, match="no token"):
+        read_token_file("the file", path)
+
+
+@pytest.mark.parametrize(
+    "names", ["task=a,send_monthly_invoice", "namespace=a, customer-number-17 until=2099-01-01"]
+)
+def test_a_name_after_a_comma_is_no_secret(names: str) -> None:
+    with pytest.raises(Misuse, match="further task"):
+        read_tokens("the variable", f"ann:read:{SECRET} {names}")
+    assert len(read_tokens("the variable", f"ann:read:{SECRET} task=a,f3a9c07b12de45aa")) == 2
 
 
 def test_scopes_in_any_case() -> None:

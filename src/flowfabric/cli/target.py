@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 from pathlib import Path
-from urllib.parse import quote, unquote
+from urllib.parse import quote, unquote, urlsplit
 
 from flowfabric.contract.errors import Misuse
 
@@ -53,9 +53,10 @@ def choose(*, server: str | None, store: str | None, token: str | None) -> Targe
 def choose_store(store: str | None) -> str:
     """Choose the store that maintenance works on: a server's URL does not name one.
 
-    Raises: `Misuse` when no store is named and no `dev` runs here.
+    Raises: `Misuse` when no store is named and no `dev` runs here, or FLOWFABRIC_URL names another host.
     """
     from flowfabric.client.running_dev import URL_VARIABLE, find_running_dev
+    from flowfabric.hosts import is_loopback
 
     if store:
         return store
@@ -63,7 +64,9 @@ def choose_store(store: str | None) -> str:
     if url and not Target(url=url, token=None).is_server:
         return url
     dev = find_running_dev(Path.cwd())
-    if dev is not None:
+    if dev is not None and (
+        not url or is_loopback(urlsplit(url).hostname or "")
+    ):  # else another store is meant
         return dev.store
     raise Misuse(
         "this works on the store itself, and none is named",

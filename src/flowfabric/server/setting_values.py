@@ -9,6 +9,7 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Callable
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -37,6 +38,8 @@ _HOST: Final = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9._-]{0,251}[A-Za-z0-9_])?")
 _ORIGIN: Final = re.compile(
     r"([a-z][a-z0-9+.-]{0,31})://(\[[0-9a-f:.]{2,45}\]|[a-z0-9._-]{1,253})(?::([0-9]{1,5}))?"
 )
+_ENDS_WITH_NAMES: Final = re.compile(r"\s(task|namespace)=\S+$", re.IGNORECASE)
+_LIKE_A_NAME: Final = re.compile(r"[a-z._*/+-]+([0-9]{1,4}[a-z._*/+-]*)?")
 _USUAL_PORTS: Final = {"http": "80", "https": "443"}
 
 
@@ -129,7 +132,7 @@ def read_token_file(where: str, path: Path) -> tuple[str, ...]:
     """Return the tokens of a file, one a line or separated by commas; a line that begins with `#` is a comment."""
     text = read_secret_file(where, path, TOKEN_FILE_BYTES_MAX)
     lines = [line.strip().removesuffix(",") for line in text.splitlines()]
-    is_one_secret = len(text.split()) == 1  # which may begin with any character
+    is_one_secret = len(text.split()) == 1 and any(map(str.isalnum, text))  # which may begin with `#`
     tokens = ",".join(line for line in lines if line and (is_one_secret or not line.startswith("#")))
     if not tokens:
         raise misuse(where, f"names a file that holds no token: {path}")
@@ -141,6 +144,13 @@ def read_tokens(where: str, text: str, most: int = TOKENS_MAX) -> tuple[str, ...
     tokens = _list(where, text, most)
     for number, token in enumerate(tokens, start=1):
         read_token(f"token {number} of {where}" if len(tokens) > 1 else f"the token of {where}", token)
+    for number, (before, token) in enumerate(pairwise(tokens), start=2):
+        if _ENDS_WITH_NAMES.search(before) and _LIKE_A_NAME.fullmatch(token.split()[0]):
+            raise misuse(
+                f"token {number} of {where}",
+                "looks like a further task or namespace of the one before it, and would be a secret with all rights",
+                "join names by +; if it is a secret, put it first",
+            )
     return tokens
 
 
