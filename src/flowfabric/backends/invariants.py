@@ -128,7 +128,8 @@ def _check_bounds(loaded: Loaded) -> Iterator[Problem]:
     retries = policy.retry_policy.max_retries if policy.retry_policy is not None else 0
     reclaims = policy.max_reclaim_count
     reclaims = reclaims if reclaims is not None else limits.RECLAIM_COUNT_DEFAULT
-    replays = policy.max_replay_count if policy.max_replay_count is not None else limits.REPLAY_COUNT_DEFAULT
+    replays = limits.COUNT_MAX if record.is_related else limits.REPLAY_COUNT_DEFAULT
+    replays = policy.max_replay_count if policy.max_replay_count is not None else replays
     for name, count, most in (
         ("retries", record.retry_count, retries),
         ("takeovers", record.reclaim_count, reclaims),

@@ -48,4 +48,6 @@ def _to_undo_until_ms(view: View, subject: Subject, parent: Subject) -> int:
         if caller is None or not keeps_children(above) or (below.relations.outlives and above.has_succeeded):
             return 0
         below, above = above, caller
-    return view.now_ms + limits.RETENTION_TO_UNDO_MS if above.is_ended else limits.TIMESTAMP_MAX_MS
+    if not above.is_ended or above.relations.undoing:
+        return limits.TIMESTAMP_MAX_MS
+    return view.now_ms + max(limits.RETENTION_TO_UNDO_MS, _retention_ms(above))  # its undoing may be rerun

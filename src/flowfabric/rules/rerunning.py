@@ -23,14 +23,21 @@ from flowfabric.rules.decision import Decision, Loaded
 from flowfabric.rules.lease_holder import accept
 
 
-def rerun(loaded: Loaded, now_ms: int, actor: str, *, is_counted: bool = True) -> Decision[Any] | None:
+def rerun(
+    loaded: Loaded,
+    now_ms: int,
+    actor: str,
+    *,
+    is_counted: bool = True,
+    most: int = limits.REPLAY_COUNT_DEFAULT,
+) -> Decision[Any] | None:
     """Return what makes it eligible once more; None when its policy allows no further replay.
 
     What failed goes on with the steps that are finished; what succeeded is done again from the beginning. What was only
-    skipped for another's sake has not run, and need not be counted.
+    skipped for another's sake has not run, and need not be counted. `most` holds where its policy sets no limit.
     """
     record, policy = loaded.record, loaded.definition.policy
-    most = policy.max_replay_count if policy.max_replay_count is not None else limits.REPLAY_COUNT_DEFAULT
+    most = policy.max_replay_count if policy.max_replay_count is not None else most
     if is_counted and record.replay_count >= most:
         return None
     absolute = loaded.definition.deadline_at_ms

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from flowfabric.backends.composed import calling as composed
 from flowfabric.contract import limits
 from flowfabric.contract.errors import FlowAlreadyTerminal, IdempotencyConflict, Refused, Unavailable
+from flowfabric.contract.policies import FixedBackoff, RetryPolicy
 from flowfabric.contract.states import FailureClass, PublicState
 from tests.conformance.flow.building import member, run, states
 from tests.conformance.world import World, payload, policy
@@ -188,3 +189,15 @@ async def test_a_replay_that_is_repeated_changes_nothing(world: World) -> None:
     assert set((await states(world, flow)).values()) == {"completed"}
     for _ in range(2):
         await world.execution.replay(flow, expected_replay_count=1)
+
+
+@pytest.mark.parametrize("members", [(member("b"),), MAPPED], ids=["task", "map"])
+async def test_each_retry_repeats_a_failed_call(world: World, members: Any) -> None:
+    """Also more often than an operator may rerun it."""
+    retry = RetryPolicy(max_retries=limits.REPLAY_COUNT_DEFAULT + 1, backoff=FixedBackoff(delay_ms=0))
+    await world.create(policy=policy(retry_policy=retry))
+    for _ in range(retry.max_retries + 1):
+        caller = await world.claim_one()
+        await world.flow.call(caller, name="b", members=members)
+        assert "b" in await run(world, failing="b")
+        await world.execution.fail(caller, failure_class=FailureClass.TRANSIENT)

@@ -214,3 +214,28 @@ async def test_a_map_stays_as_long_as_its_failed_caller(world: World) -> None:
     await world.execution.replay(caller)
     await world.flow.call(await world.claim_one(), **call)
     assert await run(world) == ["b"]
+
+
+@pytest.mark.parametrize(
+    "members", [(member("c"),), (member("c"), member("d", "c"))], ids=["task", "workflow"]
+)
+@pytest.mark.parametrize("undoing", ["waits", "has failed"])
+async def test_a_call_stays_for_a_late_undoing(world: World, members, undoing: str) -> None:
+    """The undoing would pass it over, and succeed."""
+    await world.create(policy=SHORT if undoing == "waits" else policy(retention_ms=2 * MONTH_MS))
+    caller = await world.claim_one()
+    await world.flow.call(caller, name="c", members=members)
+    called = await world.claim_one()
+    await world.flow.call(called, name="undo", members=(member("u"),), undoes=True)
+    await world.execution.complete(called)
+    await run(world)
+    await world.execution.fail(caller, failure_class=FailureClass.PERMANENT)
+    await world.advance(0)
+    if undoing == "has failed":
+        assert await run(world, failing=("undo",)) == ["undo"]
+    await world.advance(MONTH_MS)
+    await world.execution.read_info(called.execution_id)
+    await run(world)
+    for _ in range(3):
+        await world.advance(MONTH_MS)
+    await world.refused(ExecutionNotFound, world.execution.read_info(called.execution_id))
