@@ -1,6 +1,6 @@
 // Starting a run from a form: the task's arguments, filled from its latest run, or from the one to run again.
 
-import { isFinal, listRuns, listWorkers, readInput, readTask, startRun } from "./api.js";
+import { describeRun, isFinal, listRuns, listWorkers, readInput, readTask, startRun } from "./api.js";
 import { now } from "./clock.js";
 import { h } from "./dom.js";
 import { inputFields, inputFrom, problemOf } from "./form.js";
@@ -13,9 +13,21 @@ import { TITLES } from "./words.js";
 
 const WHEN = [[0, "Now"], [300, "In 5 minutes"], [3600, "In an hour"], [86400, "Tomorrow at this time"]];
 
+/** The queue and limits of a run. Retries and time limits come from the task as it is now. */
+function optionsOf({ lane, priority, fairness_key, weight, policy }) {
+  const { quota_ids, budget_ids, estimate, passed_on, routing_requirements } = policy;
+  return { lane, priority, fairness_key, weight: fairness_key ? weight : undefined, policy: { quota_ids, budget_ids, estimate, passed_on, routing_requirements } };
+}
+
+function optionsText({ lane, priority, fairness_key, policy }) {
+  const limits = ["quota", "budget"].flatMap((limit) => [policy, policy.passed_on].flatMap((each) => each?.[`${limit}_ids`] ?? []).map((name) => `${limit} ${name}`));
+  const required = (policy.routing_requirements?.required_capabilities ?? []).map((name) => `requires ${name}`);
+  return [`queue ${lane}`, priority && `priority ${priority}`, fairness_key && `fairness key ${fairness_key}`, ...limits, ...required].filter(Boolean).join(", ");
+}
+
 async function load({ query, signal, memory }) {
   const { from, namespace } = query;
-  const [workers, original] = await Promise.all([listWorkers(namespace, signal), from && readInput(from, signal)]);
+  const [workers, original, run] = await Promise.all([listWorkers(namespace, signal), from && readInput(from, signal), from && describeRun(from, signal)]);
   const kind = query.kind ?? original?.kind ?? "";
   const latest = kind && !original ? (await listRuns({ kind, namespace }, 1, signal)).runs[0] : null;
   const example = original || (latest && (await readInput(latest.execution_id, signal)));
@@ -25,6 +37,7 @@ async function load({ query, signal, memory }) {
     input: example ? payloadOf(example, "input") : undefined,
     task: kinds.includes(kind) ? await readTask(kind, namespace, signal) : null,
     abouts: kind ? null : await readAbouts(kinds, namespace, memory, signal),
+    options: run && optionsOf(run),
     source: from ?? latest?.execution_id,
     // A worker that names no tasks takes any.
     isRun: kinds.includes(kind) || workers.some((worker) => worker.alive && !worker.kinds.length),
@@ -42,6 +55,7 @@ async function send(event, data, page) {
   try {
     const input = inputFrom(event.target);
     const made = await startRun({
+      ...(elements.same_options?.checked && data.options),
       kind: data.kind,
       namespace: query.namespace,
       input,
@@ -64,6 +78,7 @@ const fields = (data, page) => [
   !data.isRun && h("p.notice", `No worker runs ${data.kind} now: it would wait until one does.`),
   inputFields(data, page),
   h("div.field", h("label", { for: "delay" }, "When"), choice(WHEN, { id: "delay", name: "delay" })),
+  data.options && h("label.check", h("input", { type: "checkbox", name: "same_options", checked: true }), h("bdi", `As before: ${optionsText(data.options)}`)),
   Object.keys(data.tags).length > 0 && h("div.field", h("span.label", "Tags"), tagList(data.tags)),
   page.memory.problem && h("p.notice.bad", { role: "alert" }, page.memory.problem),
   h("div.actions", h("button.main", "Start")),
