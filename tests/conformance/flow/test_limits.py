@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
+from flowfabric.contract.limit import KindQuota
+from flowfabric.contract.policies import KindDefaults
 from tests.conformance.flow.building import flow_id, member, run
-from tests.conformance.world import World, policy
+from tests.conformance.world import World, payload, policy
 
 BOTH = policy(quota_ids=("q",), budget_ids=("b",), estimate={"tokens": 4})
 
@@ -60,3 +63,28 @@ async def test_what_is_called_spends_from_its_callers_budgets(world: World) -> N
     await world.execution.complete(child)
     await world.advance(0)
     assert (await world.claim_one()).execution_id == caller.execution_id
+
+
+async def test_a_later_budget_of_a_task_holds_for_its_calls(world: World) -> None:
+    await world.budget.create(budget_id="b", hard={"tokens": 100})
+    await world.create(kind="agent")
+    defaults = (KindDefaults(kind="agent", policy=policy(budget_ids=("b",))),)
+    await world.worker.register(worker_id="w", worker_instance="w-1", lanes=("default",), defaults=defaults)
+    await world.flow.call(await world.claim_one(), name="c", members=(member("c"),))
+    await world.budget.spend(await world.claim_one(), usage={"tokens": 9})
+    assert (await world.budget.describe(budget_id="b")).used == {"tokens": 9}
+
+
+@pytest.mark.parametrize(
+    "limited",
+    [policy(quota=KindQuota(max_running=1, per="tenant")), policy(budget_ids=("b",), estimate={"tokens": 1})],
+    ids=["quota", "budget"],
+)
+async def test_per_counts_by_the_result_of_another_member(world: World, limited) -> None:
+    await world.budget.create(budget_id="b", hard={"tokens": 1}, per="tenant")
+    running = await world.leased(kind="k", policy=limited, input=payload('{"tenant":"acme"}'))
+    last = member("last", "acme>/tenant", policy=limited, input=payload('{"tenant":null}'))
+    await world.flow.create(flow_id=await flow_id(world), flow_kind="f", members=(member("acme"), last))
+    assert await run(world) == ["acme"]
+    await world.execution.complete(running)
+    assert len(await world.claim(wait_ms=10_000)) == 1

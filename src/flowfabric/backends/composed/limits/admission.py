@@ -33,10 +33,13 @@ from flowfabric.backends.composed.limits.lines import Lines, Spawn
 from flowfabric.backends.deciding import Decider
 from flowfabric.contract import limits
 from flowfabric.contract.errors import FlowFabricError
+from flowfabric.contract.execution import ExecutionReadContext
 from flowfabric.contract.gates import GATE
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.lease import NO_KIND, Lease, LeaseClaim, LeasesClaimed
-from flowfabric.contract.limit import Held, Need
+from flowfabric.contract.limit import Held, Need, with_readable
+from flowfabric.contract.merged import without_parts
+from flowfabric.contract.transient import suppress_refusal
 from flowfabric.deadlines import within
 from flowfabric.rules import admission as rules, limit_lines
 from flowfabric.rules.admission import Admit, Denial, Release
@@ -175,8 +178,10 @@ class Admission:
     ) -> tuple[Lease, ...]:
         """Admit the leases of a claim. If the claim is cancelled meanwhile, finish that and hand them back."""
         worker, most = command.worker_instance, command.max_tasks
-        is_fresh = time.monotonic() < self.implied.fresh_until
-        pending = self._submit(leases, worker, most) if is_fresh else None
+        is_known = time.monotonic() < self.implied.fresh_until and not any(
+            map(self.implied.needs_results, leases)
+        )
+        pending = self._submit(leases, worker, most, leases) if is_known else None
         finishing: asyncio.Task[tuple[Lease, ...]] | None = None
 
         def finish() -> asyncio.Task[tuple[Lease, ...]]:
@@ -205,10 +210,23 @@ class Admission:
         """Return at most `most` leases that their limits admit; the others go back."""
         if leases and time.monotonic() >= self.implied.fresh_until:
             await self.refresh()
-        return await self._finish(self._submit(leases, worker, most))
+        counted = leases
+        if any(map(self.implied.needs_results, leases)):
+            counted = await asyncio.gather(*map(self._with_results, leases))
+        return await self._finish(self._submit(leases, worker, most, counted))
 
-    def _submit(self, leases: Sequence[Lease], worker: str, most: int) -> _Pending:
-        runs = {lease.execution_id: run for lease in leases if (run := self.implied.run_of(lease, worker))}
+    async def _with_results(self, lease: Lease) -> Lease:
+        """Return a lease with the arguments that it gets from other members, if `per` may count by them."""
+        if self.implied.needs_results(lease):
+            with suppress_refusal():  # its worker meets the same, and fails the run
+                read = ExecutionReadContext(execution_id=lease.execution_id, in_parts=True)
+                merged = without_parts((await self._decided.stores["execution"].read_context(read)).input)
+                return replace(lease, input=with_readable(lease.input, merged))
+        return lease
+
+    def _submit(self, leases: Sequence[Lease], worker: str, most: int, counted: Sequence[Lease]) -> _Pending:
+        """`counted` are the same leases, with their inputs as limits see them."""
+        runs = {lease.execution_id: run for lease in counted if (run := self.implied.run_of(lease, worker))}
         rule = partial(self._admit_each, leases, runs, most)
         if len(leases) > most:
             request = Request(rule, wants_of_runs([*runs.values()]))

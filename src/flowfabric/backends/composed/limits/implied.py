@@ -33,7 +33,7 @@ from flowfabric.contract.limit import (
 )
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.policies import ExecutionPolicy
-from flowfabric.contract.relations import UNDOES_TAG
+from flowfabric.contract.relations import MERGED_TAG, UNDOES_TAG
 from flowfabric.deadlines import within
 from flowfabric.rules.admission import Admit
 from flowfabric.rules.limit_book import Index
@@ -152,6 +152,13 @@ class ImpliedLimits:
             quota=terms.quota,
             estimate=terms.estimate,
         )
+
+    def needs_results(self, lease: Lease) -> bool:
+        """Say whether a limit may count a run by an argument that is the result of another run."""
+        run = self.run_of(lease, "") if MERGED_TAG in lease.tags else None
+        if run is None:
+            return False
+        return bool(run.quota and run.quota.per) or any(need.limit.startswith("b") for need in run.needs)
 
     def _terms_of(self, lease: Lease, payload: Payload) -> _Terms:
         policy = self.policy_of(lease.kind, lease.policy, lease.tags)
