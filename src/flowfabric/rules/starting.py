@@ -7,14 +7,14 @@ its members until none has an end to take back, and once more to release them.
 
 from __future__ import annotations
 
-from flowfabric.rules.due_between import is_flow, is_halted
+from flowfabric.rules.due_between import halts, is_flow, is_halted
 from flowfabric.rules.view import Subject
 
 
 def admit(parent: Subject, member: Subject) -> bool:
     """Say whether a member may start now; otherwise have its workflow come back to it."""
     if is_halted(parent) or not is_flow(parent):
-        return not is_halted(parent)
+        return not halts(parent, member)
     flow, own = parent.relations, member.relations
     if not flow.has_begun:
         if flow.to_visit <= own.number:  # the first visit is planned for members without dependencies

@@ -12,7 +12,7 @@ from flowfabric.contract import limits
 from flowfabric.contract.errors import FlowAlreadyTerminal, IdempotencyConflict, Refused, Unavailable
 from flowfabric.contract.policies import FixedBackoff, RetryPolicy
 from flowfabric.contract.states import FailureClass, PublicState
-from tests.conformance.flow.building import member, run, states
+from tests.conformance.flow.building import ids_of, member, run, states
 from tests.conformance.world import World, payload, policy
 
 MAPPED = (member("a"), member("b"), member("all", "a", "b", is_flow=True))
@@ -201,3 +201,18 @@ async def test_each_retry_repeats_a_failed_call(world: World, members: Any) -> N
         await world.flow.call(caller, name="b", members=members)
         assert "b" in await run(world, failing="b")
         await world.execution.fail(caller, failure_class=FailureClass.TRANSIENT)
+
+
+@pytest.mark.parametrize("members", [(member("b"),), MAPPED], ids=["task", "workflow"])
+@pytest.mark.parametrize("is_by_member", [False, True])
+async def test_a_submitted_run_is_rerun_alone(world: World, members: Any, *, is_by_member: bool) -> None:
+    """Its submitter has succeeded, and would do all of its work again."""
+    caller = await world.leased()
+    submitted = (await world.flow.call(caller, name="b", members=members, outlives=True)).child_id
+    await world.execution.complete(caller)
+    await run(world, failing="b")
+    is_by_member &= len(members) > 1
+    await world.execution.replay((await ids_of(world, submitted))["b"] if is_by_member else submitted)
+    assert await run(world) == ["b"]
+    for each in (caller.execution_id, submitted):
+        assert (await world.execution.read_info(each)).public_state is PublicState.COMPLETED
