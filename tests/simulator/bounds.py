@@ -36,7 +36,6 @@ SMALL: dict[str, dict[str, int]] = {
         "backends.composed.limits.admission.ADMITTED_MAX": 1,
         "backends.composed.limits.implied.TERMS_MAX": 1,
         "backends.composed.presence.REMEMBERED_MAX": 1,
-        "backends.composed.versions.REMEMBERED_MAX": 1,
         "backends.shared_ledger.LEFT_MAX": 2,
         "backends.sqlite.catalog._REMEMBERED_MAX": 2,
         "payloads.large.WRITTEN_KNOWN_MAX": 1,

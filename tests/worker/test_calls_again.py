@@ -245,3 +245,20 @@ async def test_a_cut_off_call_is_taken_up_once_after_another(ff) -> None:
     run = await ff.submit(ask_after_another)
     assert await run.result() == ["small", "big", "big"]
     assert ran == {"small": 1, "big": 2}
+
+
+@app.task
+async def publish(ctx: Context) -> list[str]:
+    found = [await ctx.call(convert, "one"), *await ctx.map(convert, ["a", "b"])]
+    await ctx.step("send", release, "mail")
+    return [*found, await ctx.call(convert, "last")]
+
+
+async def test_a_rerun_from_a_step_keeps_large_calls_before_it(rig: Rig, monkeypatch) -> None:
+    """Their results are not among the steps."""
+    monkeypatch.setattr("flowfabric.worker.calls.KEPT_BYTES_MAX", 0)
+    async with Worker(rig.stores, app):
+        run = Client(rig.stores).run(await rig.submit(publish))
+        await run.result(timeout="20s")
+        await run.rerun(from_step="send")
+        assert await run.result(timeout="20s") == ["one 1", "a 1", "b 1", "last 2"]

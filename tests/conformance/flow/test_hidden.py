@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from flowfabric.contract import limits
-from flowfabric.contract.errors import Refused
+from flowfabric.contract.errors import Refused, WaitpointNotFound
 from flowfabric.contract.flow_graph import After, FlowMember
 from flowfabric.contract.relations import CALL, FLOW_LANE, JOIN
 from tests.conformance.flow.building import member
@@ -55,3 +55,9 @@ async def test_users_may_have_the_same_names(world: World, name: str, members: A
     await world.create(kind=name)
     assert name in (await shown(world))["count"]
     assert len(await world.pages("execution.list", "executions", kind=name)) == 2
+
+
+async def test_a_workflow_takes_no_signal(world: World) -> None:
+    """No member would get it."""
+    flow = (await world.flow.create(flow_kind="f", members=(member("a"),))).flow_id
+    await world.refused(WaitpointNotFound, world.signal.send(flow, key="paid"))
