@@ -8,6 +8,7 @@ import random
 import traceback
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 from flowfabric import ResultTimeout, SubmitManyFailed, TaskCancelled, TaskExpired, TaskFailed
@@ -43,6 +44,7 @@ from tests.simulator.cluster import Cluster
 from tests.simulator.history import History
 from tests.simulator.loop import Loop, Process, now, pause
 from tests.simulator.network import Stores
+from tests.simulator.rerun_checks import PIVOT
 from tests.simulator.stepwise import Builder
 
 BY_OPERATOR = "by an operator"
@@ -90,6 +92,7 @@ class Clients:
         """The client and the run of each submission; None if it was refused."""
         self._moments: dict[tuple[str, str, int], asyncio.Event] = defaultdict(asyncio.Event)
         self._process = Process("service")
+        self.builders: list[Builder] = []
         names = ("on_hard_limit", "per", "reset_interval_ms")
         self._of_budget = {name: cluster.setup[name] for name in names if name in cluster.setup}
         History.current.on_note = self._hear
@@ -187,8 +190,25 @@ class Clients:
             last = flow.outcomes([last, *parts[:1]]) if event["join"] == "all" else flow.first([last])
         await self._send(event, lambda client: client.submit(last, idempotency_key=f"workflow {event['id']}"))
 
+    async def _redo(self, event: dict[str, Any]) -> None:
+        """Submit a run, and rerun it from a step in its middle if it succeeds."""
+        before, after = event["before"], [{"do": "step", "name": PIVOT, "seconds": 0}, *event["plan"]]
+        await self._submit(event | {"plan": [*before, *after]})
+        _, run = await self._runs[event["id"]] or (None, None)
+        if run and await try_once(run.result(timeout=PATIENCE_S)):
+            epoch = max(each.epoch for each in History.current.notes["returns"] if each.run == run.id)
+            for name in (PIVOT, f"{PIVOT}-renamed"):
+                if await persist(partial(run.rerun, from_step=name, expected_replay_count=0)):
+                    names = {
+                        "before": [each["name"] for each in before],
+                        "after": [each["name"] for each in after],
+                    }
+                    History.current.note("redone", run.id, epoch=epoch, **names)
+                    return
+
     async def _build_workflow(self, event: dict[str, Any]) -> None:
         builder = Builder(client := self.of["default"], event, persist)
+        self.builders.append(builder)
         await builder.open()
         self._runs[event["id"]].set_result((client, client.run(builder.flow)))
         await builder.fill()

@@ -124,6 +124,7 @@ def draw(seed: str) -> list[Event]:
         *_without_keys(seed, events),
         *_at_scale(seed, kinds, items, operations_on_runs),
         *_stepwise(seed, kinds, items),
+        *_redone(seed, kinds, items),
     ]
 
 
@@ -174,6 +175,15 @@ def _stepwise(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
         for _ in range(chance.randrange(5))
     )
     return [built, *actions]
+
+
+def _redone(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
+    """Return a run that is rerun from a step."""
+    items = [each for each in items if each not in ("anew", "change", "fail", "wait")]
+    drawer = _Drawer(random.Random(f"{seed}/redone"), kinds, items)
+    plans = {"before": drawer.plan(0, ""), "plan": drawer.plan(1, "m0.")}
+    plans = json.loads(json.dumps(plans), object_hook=lambda item: {k: item[k] for k in item if k != "undo"})
+    return [{"act": "redo", "id": "d", "namespace": "default", "kind": "retried", **plans}]
 
 
 def _meetings(events: list[Event]) -> list[Event]:

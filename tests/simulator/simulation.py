@@ -36,6 +36,7 @@ from tests.simulator import (
     limit_checks,
     planting,
     reader_checks,
+    rerun_checks,
     run_checks,
     stepwise,
     store_checks,
@@ -170,6 +171,8 @@ class Simulation:
     async def _restore(self) -> None:
         """Take back all that keeps runs from ending."""
         self.history.note("restoring", "")
+        for builder in self.clients.builders:
+            await builder.tidy()
         await self.clients.create_limits()
         for namespace, client in self.clients.of.items():
             stores = client.stores
@@ -240,7 +243,15 @@ class Simulation:
                 await try_once(self.clients.of["default"].run(root).cancel("too many retries"))
 
     async def _check(self, outcome: Outcome) -> None:
-        for module in (run_checks, attempt_checks, task_checks, limit_checks, reader_checks, stepwise):
+        for module in (
+            run_checks,
+            attempt_checks,
+            task_checks,
+            limit_checks,
+            reader_checks,
+            rerun_checks,
+            stepwise,
+        ):
             for check in module.CHECKS:
                 check(outcome, self.history)
         await store_checks.check_store(self.cluster, self.history)

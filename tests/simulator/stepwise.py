@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+from functools import partial
 from typing import Any
 
 from flowfabric.contract import limits
@@ -24,7 +25,7 @@ class Builder:
 
     def __init__(self, client: Any, event: dict[str, Any], persist: Any) -> None:
         self._stores, self._event, self._chance = client.stores, event, random.Random(event["x"])
-        self._persist = persist
+        self._client, self._persist = client, persist
         self.flow: Any = None
 
     async def _send(self, operation: Any, command: Any) -> Any:
@@ -52,6 +53,15 @@ class Builder:
                 await self._send(self._stores.execution.cancel, cancel)
         if chance.random() < 0.8:
             await self._send(self._stores.flow.seal, FlowSeal(flow_id=self.flow))
+
+    async def tidy(self) -> None:
+        """End the wait of an empty workflow, and of members whose edges or cancel a failover has lost."""
+        stores, persist = self._stores, self._persist
+        await persist(partial(stores.flow.seal, FlowSeal(flow_id=self.flow)))
+        for number in range(len(self._event["plans"])) if History.current.had("failover") else ():
+            run = self._client.run(member_id(self.flow, str(number)))
+            if await persist(run.state) == "delayed":
+                await persist(run.cancel)
 
     async def watch(self) -> None:
         """A workflow that is under way has all of its members."""

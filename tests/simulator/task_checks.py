@@ -362,9 +362,9 @@ def check_warnings(outcome: Outcome, history: History) -> None:
         found = re.search(r"event=['\"]([^=]* [^=]* [^=]* .*) execution_id='([^']+)'", line)
         if not found or not outcome.is_one_story(found[2]) or _has_changed(history, found[2]):
             continue
-        if (
-            "is undone with its stored arguments" in found[1]
-            and history.counts[outcome.runs[found[2]].info.tags[UNDOES_TAG], "note drifts"]
+        if "is undone with its stored arguments" in found[1] and (
+            found[2] not in outcome.runs
+            or history.counts[outcome.runs[found[2]].info.tags[UNDOES_TAG], "note drifts"]
         ):
             continue
         is_idle = "at asyncio.sleep (loop.py" in found[1] and history.counts[found[2], "note idles"]

@@ -1,0 +1,51 @@
+"""Promises about a rerun from a step. The step is `PIVOT`, in the middle of a plan that undoes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from tests.simulator.history import History
+from tests.simulator.outcome import Outcome
+
+PIVOT = "step.pivot"
+
+
+def _reruns(outcome: Outcome, history: History) -> Iterator[Any]:
+    """Yield the notes of such reruns, where nothing else has rerun the run."""
+    for note in history.notes["redone"] if outcome.is_clock_steady else ():
+        is_alone = not history.requested("execution.change_many")
+        if is_alone and note.run in outcome.runs and outcome.knows_its_steps(note.run):
+            yield note
+
+
+def check_values(outcome: Outcome, history: History) -> None:
+    """Items before the step have their values, and steps from there on run again."""
+    for rerun in _reruns(outcome, history):
+        notes = [each for each in history.notes["got"] if each.run == rerun.run]
+        first = {each.name: each.value for each in notes if each.epoch == rerun.epoch}
+        for note in (each for each in notes if each.epoch > rerun.epoch and each.name in first):
+            if note.name in rerun.before and note.value != first[note.name]:
+                history.violate("a rerun changes an earlier value", (first[note.name], note), note.run)
+            is_later = note.name in rerun.after and note.name.startswith(("step", "nested"))
+            if is_later and note.value == first[note.name] and "#" in str(note.value):
+                history.violate("a rerun keeps a later step", note, note.run)
+
+
+def check_work(outcome: Outcome, history: History) -> None:
+    """Nothing is done or called before the step runs again."""
+    for rerun in _reruns(outcome, history):
+        begun = [
+            each for each in history.notes["begin"] if each.run == rerun.run and each.epoch > rerun.epoch
+        ]
+        if begun and begun[0].name != PIVOT:
+            history.violate("a rerun repeats an earlier step", begun[0], rerun.run)
+        for call in history.called("flow.call") if begun else ():
+            command = call.command
+            if command.execution_id == rerun.run and command.fence.lease_epoch > rerun.epoch:
+                if call.began < begun[0].t and not any(each.kind == "brief" for each in command.members):
+                    history.violate("a rerun repeats an earlier call", command.name, rerun.run)
+                break
+
+
+CHECKS = [check_values, check_work]
