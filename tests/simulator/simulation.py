@@ -208,7 +208,9 @@ class Simulation:
         def has_lost_its_start(info: Any) -> bool:
             while info.flow_id in runs:
                 info = runs[info.flow_id]
-            return info.kind == "workflow" and info.started_at_ms is None and self.history.had("failover")
+            created = (call.reply.flow_id for call in self.history.called("flow.create") if call.is_ok)
+            is_unstarted = info.kind == "workflow" and info.started_at_ms is None
+            return is_unstarted and (self.history.had("failover") or info.execution_id not in created)
 
         live = (info for info in runs.values() if info.public_state not in TERMINAL_STATES)
         return [info for info in live if not (store_checks.is_unwritten(info) or has_lost_its_start(info))]

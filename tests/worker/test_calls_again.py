@@ -13,7 +13,7 @@ from flowfabric import App, Context, PermanentError, TaskFailed
 from flowfabric.client.facade import Client
 from flowfabric.contract.attempt import AttemptReadLog
 from flowfabric.contract.states import PublicState
-from flowfabric.worker import Worker
+from flowfabric.worker import Worker, calls
 from tests.worker.rig import Rig, until
 
 app = App("again")
@@ -262,3 +262,26 @@ async def test_a_rerun_from_a_step_keeps_large_calls_before_it(rig: Rig, monkeyp
         await run.result(timeout="20s")
         await run.rerun(from_step="send")
         assert await run.result(timeout="20s") == ["one 1", "a 1", "b 1", "last 2"]
+
+
+@app.task(quota="one")
+async def in_one_slot(ctx: Context) -> str:
+    return await ctx.call(convert, "a")
+
+
+async def test_a_call_is_rerun_just_before_its_result_is_read(rig: Rig, monkeypatch) -> None:
+    """The caller gives up its slot, which the rerun needs."""
+    client, read = Client(rig.stores), calls._result
+
+    async def rerun_and_read(run, task, child_id):
+        if not ran["reruns"]:
+            ran["reruns"] += 1
+            await client.run(child_id).rerun()
+        return await read(run, task, child_id)
+
+    monkeypatch.setattr(calls, "_result", rerun_and_read)
+    for name in ("RERUN_WAIT_MS", "RERUN_PAUSE_S"):
+        monkeypatch.setattr(calls, name, 0)
+    await client.quotas.set("one", max_running=1)
+    async with Worker(rig.stores, app):
+        assert await client.run(await rig.submit(in_one_slot)).result(timeout="10s") == "a 2"

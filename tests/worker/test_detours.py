@@ -438,3 +438,30 @@ async def maps_with_failures(ctx: Context) -> list[str]:
 async def test_the_new_items_of_a_map_run_although_an_earlier_one_fails(ff) -> None:
     assert await finish(ff, maps_with_failures) == ([*"abc"], [])
     assert [sorted(sent[:2]), sent[2:]] == [[*"bc"], [*"bab"]]
+
+
+@app.task(retries=2, backoff="1s")
+async def two_detours(ctx: Context) -> None:
+    """Each of two attempts fails in another branch, and only the first branch leaves its call out in the end."""
+
+    async def branch(name: str, wait: str) -> None:
+        try:
+            await ctx.step(name, number_in, "1" if ctx.attempt > (name == "left") else "x")
+        except StepFailed:
+            await ctx.call(notify, name)
+            await ctx.sleep(f"{name} rests", wait)
+            raise
+        if name == "right":
+            await ctx.sleep("later", "1h")
+            await ctx.call(notify, name)
+
+    async def right() -> None:
+        await ctx.sleep("second", "1s")
+        await branch("right", "1s")
+
+    await asyncio.gather(branch("left", "1m"), right())
+
+
+def test_detours_of_two_branches(ff) -> None:
+    ff.submit(two_detours).result()
+    assert sent == ["left", "right"]

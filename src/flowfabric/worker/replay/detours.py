@@ -21,6 +21,8 @@ from flowfabric.worker.replay.sequencer import Sequencer
 
 NOTE_BYTES: Final = 256 * 1024
 """A further entry begins after so many."""
+DETOURS_MAX: Final = 16
+"""Of one plain name: how many the handler comes to with one of them."""
 
 
 class Use(msgspec.Struct, array_like=True):
@@ -48,11 +50,15 @@ class _Earlier:
         """By number: the uses of its plain name on each of those detours."""
         self.calls: Final = set[str]()
         groups = defaultdict[tuple[str, str], list[Use]](list)
+        by_plain = defaultdict[str, list[list[Use]]](list)
         for entry in journal.kept.detours if journal.kept is not None else ():
             for use in msgspec.json.decode(entry.payload.data, type=list[Use]):
                 group = groups[entry.name.rpartition(".")[0], use.plain]
+                if not group:
+                    by_plain[use.plain].append(group)
                 group.append(use)
-                self.ahead[use.number].append(group)
+                # Earlier detours may be of other branches, whose numbers move up once this one is left out.
+                self.ahead[use.number] += reversed(by_plain[use.plain][-DETOURS_MAX:])
                 self.times[use.number] += use.is_first
                 self.calls.add(use.call or use.number)
 
