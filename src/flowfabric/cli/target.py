@@ -64,9 +64,7 @@ def choose_store(store: str | None) -> str:
     if url and not Target(url=url, token=None).is_server:
         return url
     dev = find_running_dev(Path.cwd())
-    if dev is not None and (
-        not url or is_loopback(urlsplit(url).hostname or "")
-    ):  # else another store is meant
+    if dev is not None and (not url or is_loopback(urlsplit(url).hostname or "")):
         return dev.store
     raise Misuse(
         "this works on the store itself, and none is named",
