@@ -49,7 +49,7 @@ def calling(view: View, command: FlowCall) -> tuple[Subject, str]:
     refused = fencing.guard(caller.loaded, command.fence)
     if refused is not None:
         raise EarlyDecision(refused)
-    if caller.record.is_last_lease:
+    if caller.record.is_last_lease and not command.undoes:
         raise LeaseRevoked(reason="what it is part of was cancelled")
     attempt = caller.record.attempt
     assert attempt is not None, "it is leased"

@@ -216,3 +216,14 @@ async def test_a_submitted_run_is_rerun_alone(world: World, members: Any, *, is_
     assert await run(world) == ["b"]
     for each in (caller.execution_id, submitted):
         assert (await world.execution.read_info(each)).public_state is PublicState.COMPLETED
+
+
+@pytest.mark.parametrize("succeeds", [False, True])
+async def test_a_member_that_may_finish_registers_its_undoing(world: World, *, succeeds: bool) -> None:
+    """Its step is done, and the cancel of its workflow has spared it."""
+    flow = (await world.flow.create(flow_kind="f", members=(member("a"),))).flow_id
+    lease = await world.claim_one()
+    await world.flow.cancel(flow_id=flow, cancellation_policy="cancel_pending")
+    await world.flow.call(lease, name="undo", members=(member("u"),), undoes=True)
+    await (world.execution.complete(lease) if succeeds else world.lease.release(lease))
+    assert await run(world) == ([] if succeeds else ["undo"])
