@@ -39,7 +39,8 @@ _ORIGIN: Final = re.compile(
     r"([a-z][a-z0-9+.-]{0,31})://(\[[0-9a-f:.]{2,45}\]|[a-z0-9._-]{1,253})(?::([0-9]{1,5}))?"
 )
 _ENDS_WITH_NAMES: Final = re.compile(r"\s(task|namespace)=\S+$", re.IGNORECASE)
-_LIKE_A_NAME: Final = re.compile(r"[a-z._*/+-]+([0-9]{1,4}[a-z._*/+-]*)?")
+_LIKE_A_NAME: Final = re.compile(r"[a-z._*/+-]+([0-9]{1,4}[a-z._*/+-]*)?(\s+until=\S+)?")
+"""An entry with bounds of its own is taken for a token."""
 _USUAL_PORTS: Final = {"http": "80", "https": "443"}
 
 
@@ -145,7 +146,7 @@ def read_tokens(where: str, text: str, most: int = TOKENS_MAX) -> tuple[str, ...
     for number, token in enumerate(tokens, start=1):
         read_token(f"token {number} of {where}" if len(tokens) > 1 else f"the token of {where}", token)
     for number, (before, token) in enumerate(pairwise(tokens), start=2):
-        if _ENDS_WITH_NAMES.search(before) and _LIKE_A_NAME.fullmatch(token.split()[0]):
+        if _ENDS_WITH_NAMES.search(before) and _LIKE_A_NAME.fullmatch(token):
             raise misuse(
                 f"token {number} of {where}",
                 "looks like a further task or namespace of the one before it, and would be a secret with all rights",
