@@ -14,6 +14,8 @@ from flowfabric.client.facade import Client
 from flowfabric.contract.attempt import AttemptReadLog
 from flowfabric.contract.states import PublicState
 from flowfabric.worker import Worker, calls
+from flowfabric.worker.history import read_history
+from flowfabric.worker.history_check import play
 from tests.worker.rig import Rig, until
 
 app = App("again")
@@ -285,3 +287,60 @@ async def test_a_call_is_rerun_just_before_its_result_is_read(rig: Rig, monkeypa
     await client.quotas.set("one", max_running=1)
     async with Worker(rig.stores, app):
         assert await client.run(await rig.submit(in_one_slot)).result(timeout="10s") == "a 2"
+
+
+@app.task
+async def nap(ctx: Context, seconds: int) -> int:
+    await ctx.sleep("nap", seconds)
+    return seconds
+
+
+@app.task
+async def leaves_a_nap(ctx: Context, how: str, then: str) -> object:
+    """Begin anew while a nap of a minute goes on; then call that task again, or sleep."""
+    ran[f"starts {how}"] += 1
+    if how == "submit":
+        await ctx.submit(nap, 60)
+    elif how == "call":
+        await ctx.first("race", nap=ctx.call(nap, 60), late=1)
+    elif then == "call":
+        return await ctx.first("race", nap=ctx.call(nap, 3_600), late="10m")
+    else:
+        await ctx.sleep("rest", "1h")
+        return await ctx.step("pay", release, "rest")
+    return await ctx.begin_anew(how="", then=then)
+
+
+@pytest.mark.parametrize("how", ["submit", "call"])
+async def test_a_call_from_before_the_new_beginning_wakes_no_later_one(ff, how: str) -> None:
+    """The run would hold a worker until the later call has ended."""
+    run = await ff.submit(leaves_a_nap, how, "call")
+    assert await run.result() == ["late", None]
+    assert ran["starts "] == 2
+
+
+@pytest.mark.parametrize("how", ["submit", "call"])
+async def test_check_misses_no_call_from_before_the_new_beginning(ff, how: str) -> None:
+    run = await ff.submit(leaves_a_nap, how, "sleep")
+    await ff.advance(minutes=5)
+    history = await read_history(ff.backend, run.id, ff.clock.now_ms() + 3_600_000)
+    assert (await asyncio.to_thread(play, history, leaves_a_nap)).message == "does 'pay'"
+
+
+@app.task
+async def naps_twice(ctx: Context) -> None:
+    """Only its first run submits a nap."""
+    if not ran["naps"]:
+        await ctx.submit(nap, 60)
+    else:
+        await ctx.sleep("rest", "1h")
+    await ctx.step("pay", ran.update, ["naps"])
+
+
+async def test_check_misses_no_call_from_before_a_rerun(ff) -> None:
+    run = await ff.submit(naps_twice)
+    await run.result()
+    await ff.client.run(run.id).rerun()
+    await ff.advance(minutes=5)
+    history = await read_history(ff.backend, run.id, ff.clock.now_ms() + 3_600_000)
+    assert (await asyncio.to_thread(play, history, naps_twice)).message == "does 'pay'"

@@ -107,7 +107,9 @@ def recall(view: View, command: FlowCall, child_id: ExecutionId) -> FlowCalled |
         child_id = member_id(child_id, "with other arguments")
     since_ms = caller.relations.calls_since_ms
     if child is None and since_ms:
-        listed = view.ids(caller, DocumentKind.CHILD, 0, caller.relations.children)
+        listed = view.ids(
+            caller, DocumentKind.CHILD, caller.relations.former_children, caller.relations.children
+        )
         if child_id in listed:
             caller.relate(calls_since_ms=max(view.now_ms, since_ms + 1))
             caller.store(RELATIONS_KEY, encode(caller.relations))
