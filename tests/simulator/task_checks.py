@@ -13,9 +13,9 @@ from flowfabric.contract.conditions import keys_of
 from flowfabric.contract.errors import Refused
 from flowfabric.contract.lease import NO_KIND
 from flowfabric.contract.relations import UNDOES_TAG
+from flowfabric.contract.step import name_inside
 from flowfabric.contract.transient import TRANSIENT
 from flowfabric.payloads.settings import KEYS
-from flowfabric.worker.step_records import name_inside
 from tests.simulator.clients import BY_OPERATOR
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS

@@ -237,6 +237,66 @@ async def test_a_rerun_repeats_an_undone_inner_step(ff: Lab) -> None:
     assert happened == ["ask", "book", "back book", "book"]
 
 
+@app.task
+async def books_then_begins_anew(ctx: Context, has_booked: bool = False) -> None:
+    async def trip() -> None:
+        await ctx.step("ask", happened.append, "ask")
+        await ctx.step("book", happened.append, "book")
+        await ctx.undo("book", give_back, "book")
+
+    if not has_booked:
+        await ctx.step("trip", trip)
+        await ctx.begin_anew(has_booked=True)
+    if "back book" not in happened:
+        raise PermanentError("no visa")
+
+
+async def test_a_rerun_repeats_an_inner_step_from_before_the_new_beginning(ff: Lab) -> None:
+    run = await ff.submit(books_then_begins_anew)
+    with pytest.raises(TaskFailed):
+        await run.result()
+    await ff.client.run(run.id).rerun()
+    await run.result()
+    assert happened == ["ask", "book", "back book", "book"]
+
+
+@app.task
+async def writes_inside(ctx: Context) -> None:
+    async def draft() -> None:
+        happened.append(await ctx.step_key("ask"))
+        await ctx.using(retries=1, backoff=1).step("ask", fail_once)
+
+    async def fail_once() -> None:
+        happened.append("ask")
+        if happened.count("ask") == 1:
+            raise ConnectionError
+
+    async def write() -> None:
+        await ctx.step("draft", draft)
+        await ctx.step("slow", asyncio.sleep, 10)
+        await ctx.step("polish", happened.append, "polish")
+
+    await ctx.step("before", happened.append, "before")
+    beside = asyncio.create_task(ctx.step("beside", happened.append, "beside"))
+    await ctx.step("write", write)
+    await beside
+
+
+@pytest.mark.parametrize(
+    ("step", "again"), [("write", ["ask", "polish"]), ("draft", ["ask", "polish"]), ("polish", ["polish"])]
+)
+async def test_a_rerun_from_a_step_repeats_the_steps_inside_of_it(ff: Lab, step, again) -> None:
+    """Their keys are new. A step that ended beside them is kept."""
+    run = await ff.submit(writes_inside)
+    await run.result()
+    before = len(happened)
+    await ff.client.run(run.id).rerun(from_step=step)
+    await run.result()
+    keys = [each for each in happened if "-" in each]
+    assert [each for each in happened[before:] if each not in keys] == again
+    assert len(set(keys)) == len(keys)
+
+
 async def release() -> None:
     """Undo a step."""
 
