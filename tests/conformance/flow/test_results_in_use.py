@@ -58,3 +58,19 @@ async def test_rerun_beside_a_dependent_without_its_result(world: World) -> None
     await world.claim_one()
     await world.execution.replay(ids["a"])
     assert await run(world) == ["a"]
+
+
+@pytest.mark.parametrize("failures", [0, 1])
+@pytest.mark.parametrize("edge", ["a>/x", "j>/x"])
+async def test_a_block_outlasts_the_rerun_of_a_dependency(world: World, edge: str, failures: int) -> None:
+    """Also when the dependent is skipped in between."""
+    members = (member("a"), member("j", "a", is_flow=True), last(edge))
+    ids = await ids_of(world, (await world.flow.create(flow_kind="f", members=members)).flow_id)
+    await run(world, most=1)
+    await world.advance(0)
+    await world.execution.block(ids["last"])
+    for failing in [*[["a"]] * failures, []]:
+        await world.execution.replay(ids["a"])
+        assert await run(world, failing=failing) == ["a"]
+    await world.execution.unblock(ids["last"])
+    assert await run(world) == ["last"]
