@@ -65,6 +65,15 @@ def check_fences(outcome: Outcome, history: History) -> None:
                 history.violate(f"a former holder is heard: {call.name}", call.command, run)
 
 
+def check_own_leases(outcome: Outcome, history: History) -> None:
+    """A worker uses a lease for its own run only."""
+    runs: dict[str, str] = {}
+    for _, name, command in history.requests:
+        fence = getattr(command, "fence", None)
+        if fence and runs.setdefault(fence.lease_id, command.execution_id) != command.execution_id:
+            history.violate(f"a lease is used for another run: {name}", command, command.execution_id)
+
+
 def check_steps(outcome: Outcome, history: History) -> None:
     """A stored step does not run again under a live lease, also in the rerun of a run that has not succeeded."""
     begun_again: dict[str, float] = {}

@@ -16,6 +16,7 @@ from flowfabric.contract.relations import UNDOES_TAG
 from flowfabric.contract.step import name_inside
 from flowfabric.contract.transient import TRANSIENT
 from flowfabric.payloads.settings import KEYS
+from flowfabric.worker.attempts import STOPPED
 from tests.simulator.clients import BY_OPERATOR
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS
@@ -68,10 +69,13 @@ def is_calm(history: History) -> bool:
 
 
 def check_leases_last(outcome: Outcome, history: History) -> None:
-    """No lease runs out while its worker lives and is heard: none is granted and then forgotten."""
+    """No lease runs out while its worker lives and is heard: none is granted and then forgotten, or dropped."""
     for run_id, run in outcome.runs.items() if not history.had(*SILENCING_FAULTS) else ():
-        for event in (each for each in run.lease_events if each.reason == "lease_expired"):
-            history.violate("a lease runs out without a cause", event, run_id)
+        for event in run.lease_events:
+            if event.reason == "lease_expired":
+                history.violate("a lease runs out without a cause", event, run_id)
+            elif event.reason == STOPPED:
+                history.violate("a worker drops a run without a cause", event, run_id)
 
 
 def check_paid_work(outcome: Outcome, history: History) -> None:
