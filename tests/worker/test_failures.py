@@ -93,6 +93,63 @@ async def test_a_caught_failure_is_final_once_the_task_is_delayed(ff: Lab, task)
     assert (await run.result(), tries) == ("billed", ["pay"])
 
 
+@app.task
+async def write_bill() -> None:
+    tries.append("bill")
+
+
+def connect(ctx: Context | SyncContext) -> None:
+    """Fail outside of steps at the first start after a wait, and at the next one."""
+    if ctx.is_resumed or ctx.retry_count == 1:
+        assert ctx.retry_count > 1, "the printer is away"
+
+
+@app.task(retries=3, backoff="1s")
+async def bills(ctx: Context, how: str) -> str:
+    async def branch() -> str:
+        try:
+            return await ctx.step("pay", pay)
+        except StepFailed:
+            connect(ctx)
+            match how:
+                case "wait":
+                    await ctx.sleep("bill", "1h")
+                case "call":
+                    await ctx.call(write_bill)
+                case _:
+                    await ctx.step("bill", tries.append, "bill")
+            return "billed"
+
+    way = await (asyncio.create_task(branch()) if how == "branch" else branch())
+    await ctx.sleep("once more from the top", "1h")
+    return way
+
+
+@app.task(retries=3, backoff="1s")
+def bills_plainly(ctx: SyncContext, how: str) -> str:
+    try:
+        return ctx.step("pay", lambda: asyncio.run(pay()))
+    except StepFailed:
+        connect(ctx)
+        if how == "step":
+            ctx.step("bill", tries.append, "bill")
+    ctx.sleep("once more from the top", "1h")
+    return "billed"
+
+
+@pytest.mark.parametrize(
+    ("task", "how"),
+    [
+        *((bills, how) for how in ("step", "wait", "call", "branch")),
+        (bills_plainly, "step"),
+        (bills_plainly, "wait"),
+    ],
+)
+async def test_a_final_failure_outlasts_errors_on_the_way_to_its_fallback(ff: Lab, task, how: str) -> None:
+    run = await ff.submit(task, how)
+    assert (await run.result(), tries) == ("billed", ["pay"] if how == "wait" else ["pay", "bill"])
+
+
 async def leak_a_cancel() -> None:
     """Await something that a library has cancelled, as connection pools do."""
     tries.append("leak")

@@ -161,7 +161,8 @@ class Failures:
         """
         if self._saving is not None:  # else it would be stored after it was forgotten
             await asyncio.wait((self._saving,))
-        names = [each.name for each in self._open] + self._sequencer.open_entries
+        names = [each.name for each in self._open if not self._was_answered(each.name)]
+        names += self._sequencer.open_entries
         names += self._names_behind(errors := _errors_in(error))
         recovered = self._journal.recovered.intersection(self.together)
         groups = (self.together.get(name, (name,)) for name in names)
@@ -174,6 +175,17 @@ class Failures:
         again -= {each.name for each in self._unsaved if not self._journal.had(each.name)}
         if again or notes or self._cleanups:
             await self._journal.forget_failures(again, self._cleanups, notes)
+
+    def _was_answered(self, name: str) -> bool:
+        """Say whether an earlier start went on after a failure, to a step or wait that this one has not reached."""
+        kept = self._journal.kept
+        if kept is None or (failure := kept.steps.get(name)) is None:
+            return False
+        steps = (kept.steps[each] for each in self._sequencer.unreached if each not in kept.after_failures)
+        if any(step.number > failure.number for step in steps if not step.is_note or is_given_up(step.name)):
+            return True
+        waits = kept.waitpoints.values() if self._sequencer.is_single else ()
+        return any(wait.created_at_ms >= failure.finished_at_ms for wait in waits if not wait.is_early)
 
     def _names_behind(self, errors: list[BaseException]) -> list[str]:
         """Return the names of the steps and waits that have raised these errors, and of all that followed the first."""

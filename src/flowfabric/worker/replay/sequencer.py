@@ -119,6 +119,8 @@ class Sequencer:
         self._is_closed: bool = False
         self.passed_by: list[str] = []
         """Stored events that the handler had not requested when it began something new."""
+        self.unreached: list[str] = []
+        """Stored events that the handler had not requested when it ended."""
         self.causes: list[tuple[BaseException | Timer, str]] = []
         """Errors and timers that the handler got, in order, each with the name of its entry."""
         self.open_entries: list[str] = []
@@ -236,11 +238,15 @@ class Sequencer:
         return stored
 
     @property
+    def is_single(self) -> bool:
+        """Whether the handler has shown no branches. In a plain function only its own thread can wait."""
+        return self._is_sequential or self._run.own_task is None
+
+    @property
     def is_quiet(self) -> bool:
         """Whether no other event can race with the handler's current one."""
-        is_single = self._is_sequential or self._run.own_task is None
         is_alone = self._steps.running == 1 and not self.has_timers and not self.expired
-        return is_single and is_alone and not self._has_work
+        return self.is_single and is_alone and not self._has_work
 
     # Instant calls ------------------------------------------------------------------------------------------------
 
@@ -354,6 +360,7 @@ class Sequencer:
     def close(self) -> None:
         """Replay nothing more: the handler has ended. Steps that still run are stored, and timers just fire."""
         self._is_closed = True
+        self.unreached += [name for name in self._expected if isinstance(name, str)]
         self._expected.clear()
         self._has_arrivals = False
         for waiter in self._waiters:
@@ -471,7 +478,10 @@ class Sequencer:
 
     async def _give_late_turns(self) -> None:
         """Release stored events that were skipped and are requested now. Later starts have them first, too."""
-        while not (self._expected or self._holds) and (waiter := self._next_waiter()) and waiter.turn[0] == 0:
+        while not self._expected and (waiter := self._next_waiter()) and waiter.turn[0] == 0:
+            if self._holds:
+                await self._is_woken_within(None)
+                continue
             _release([each.released for each in self._pop_turn(waiter.turn)])
             await self._let_handler_run()
             await self._end_calls()
