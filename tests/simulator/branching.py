@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 from typing import Any
 
 from flowfabric import Paused, StepFailed
@@ -30,6 +31,15 @@ class Branching:
         branch = asyncio.create_task(self.do(item))
         branch.add_done_callback(drop_error)
         return branch
+
+    async def _beside(self, branch: Item, item: Item) -> Any:
+        """Do an item whose failure cancels a branch. The branch's cleanups may run then."""
+        try:
+            return await self.do(item)
+        except Exception:
+            for name in re.findall(r"'name': '([^']*)'", repr(branch)):
+                self.note("may_clean", name=f"{name}.cleanup")
+            raise
 
     async def do_gather(self, item: Item) -> Any:
         """Return all results, and the order in which the steps among them ended."""
@@ -158,7 +168,7 @@ class Branching:
         branch = self._start(slow)
         try:
             done, _ = await asyncio.wait([branch], timeout=item["timeout"])
-            return [None if done else await self.do(meanwhile), await branch]
+            return [None if done else await self._beside(slow, meanwhile), await branch]
         finally:
             branch.cancel()
 

@@ -153,7 +153,7 @@ def explain(case: Case, report: Report, options: argparse.Namespace) -> None:
     def fails(events: list[scenarios.Event]) -> bool:
         return any(each["check"] == check for each in run(replace(case, events=events)).violations)
 
-    events = shrink(case.events, fails, options.shrink)
+    events = shrink(case.events, fails, options.shrink, report.suspects)
     lines = ",\n".join(f"  {msgspec.json.encode(event).decode()}" for event in events)
     path = options.failures / f"{case.seed}.json"
     path.parent.mkdir(parents=True, exist_ok=True)

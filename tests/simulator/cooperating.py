@@ -68,7 +68,7 @@ class Cooperating(Branching):
             async with asyncio.timeout(item["timeout"]):
                 return [None, await asyncio.shield(branch)]
         except TimeoutError:
-            return [await self.do(meanwhile), await branch]
+            return [await self._beside(slow, meanwhile), await branch]
         finally:
             branch.cancel()
 

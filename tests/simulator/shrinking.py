@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 LISTS = ("plan", "plans", "items", "ops")
@@ -20,8 +20,13 @@ OPTIONAL = (
 )
 
 
-def shrink(events: list[Any], fails: Callable[[list[Any]], bool], tries: int) -> list[Any]:
-    """Leave out events, then parts of events, until nothing more can go or the tries are used up."""
+def shrink(
+    events: list[Any], fails: Callable[[list[Any]], bool], tries: int, suspects: Collection[str] = ()
+) -> list[Any]:
+    """Leave out events, then parts of events, until nothing more can go or the tries are used up.
+
+    The first try leaves out all submits but the suspects.
+    """
 
     def attempt(fewer: list[Any]) -> bool:
         nonlocal events, tries
@@ -32,6 +37,8 @@ def shrink(events: list[Any], fails: Callable[[list[Any]], bool], tries: int) ->
             events = fewer
         return is_smaller
 
+    if suspects:
+        attempt([event for event in events if "id" not in event or event["id"] in suspects])
     before = None
     while events != before and tries > 0:
         before, size = events, len(events)

@@ -85,6 +85,8 @@ class Report(msgspec.Struct, frozen=True):
     runs: int = 0
     digest: str = ""
     """Of the history, if that was written."""
+    suspects: list[str] = []
+    """The events that submitted runs into the partition of the first violation. A run's calls share it."""
 
 
 def simulate(case: Case, history_file: Path | None = None) -> Report:
@@ -112,7 +114,10 @@ def simulate(case: Case, history_file: Path | None = None) -> Report:
     if history_file is not None:
         history_file.write_text(text := history.text(), encoding="utf-8")
         digest = hashlib.sha256(text.encode()).hexdigest()[:12]
-    return Report(history.violations, simulation.busy_s, time.process_time() - began, simulation.runs, digest)
+    partitions = [each["run"].partition("}")[0] for each in history.violations[:1]]
+    suspects = [note.id for note in history.notes["submitted"] if note.run.partition("}")[0] in partitions]
+    cpu_s = time.process_time() - began
+    return Report(history.violations, simulation.busy_s, cpu_s, simulation.runs, digest, suspects)
 
 
 def _interrupt(_: int, frame: Any) -> None:

@@ -83,3 +83,4 @@ def test_shrinking_ends_where_nothing_more_can_go() -> None:
 
     assert shrink(events, fails, 200) == [{"id": number, "plan": [{"do": "fail"}]} for number in (7, 31)]
     assert shrink(events, fails, 0) == events
+    assert shrink(events, fails, 1, suspects=[7, 8, 31]) == [events[7], events[8], events[31]]
