@@ -120,17 +120,12 @@ def check_deadlines(outcome: Outcome, history: History) -> None:
 
 
 def check_tries(outcome: Outcome, history: History) -> None:
-    """The next try of a step waits for its backoff, also over a suspension.
-
-    A failure after the end of the task function does not count: the function's cleanup may have caused it.
-    """
-    ended_at = {(note.run, note.epoch): note.t for note in history.notes["end"]}
+    """The next try of a step waits for its backoff, also over a suspension."""
     attempts = {(note.run, note.epoch): (note.attempt, note.life) for note in history.notes["start"]}
     for failed in (
         history.notes["try_fails"] if outcome.is_clock_steady and not history.had(*BLURRING) else ()
     ):
-        is_in_time = failed.t < ended_at.get((failed.run, failed.epoch), NEVER)
-        if failed.backoff and is_in_time and outcome.is_one_story(failed.run):
+        if failed.backoff and outcome.is_one_story(failed.run):
             for note in history.notes["begin"]:
                 is_next = (note.run, note.name) == (failed.run, failed.name) and note.t > failed.t
                 is_early = is_next and note.t < failed.t + failed.backoff - CLOCKS_APART_MS / 1_000

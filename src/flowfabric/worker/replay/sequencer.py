@@ -354,8 +354,13 @@ class Sequencer:
     @property
     def is_ending(self) -> bool:
         """Whether the worker stops the handler's tasks, rather than the handler itself."""
+        return self.is_stopping or self._run.pause is not None
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the worker may cut off running steps. A pause lets them finish first."""
         run = self._run
-        return self._is_closed or run.ended or run.why_cancelled is not None or run.pause is not None
+        return self._is_closed or run.ended or run.why_cancelled is not None or run.is_leaving
 
     def close(self) -> None:
         """Replay nothing more: the handler has ended. Steps that still run are stored, and timers just fire."""
