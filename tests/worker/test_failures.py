@@ -98,6 +98,11 @@ async def write_bill() -> None:
     tries.append("bill")
 
 
+async def never_bill() -> None:
+    tries.append("bill")
+    await asyncio.Event().wait()
+
+
 def connect(ctx: Context | SyncContext) -> None:
     """Fail outside of steps at the first start after a wait, and at the next one."""
     if ctx.is_resumed or ctx.retry_count == 1:
@@ -116,11 +121,14 @@ async def bills(ctx: Context, how: str) -> str:
                     await ctx.sleep("bill", "1h")
                 case "call":
                     await ctx.call(write_bill)
+                case "cut":
+                    with suppress(TimeoutError):
+                        await asyncio.wait_for(ctx.step("bill", never_bill), 1)
                 case _:
                     await ctx.step("bill", tries.append, "bill")
             return "billed"
 
-    way = await (asyncio.create_task(branch()) if how == "branch" else branch())
+    way = await (asyncio.create_task(branch()) if how in ("branch", "cut") else branch())
     await ctx.sleep("once more from the top", "1h")
     return way
 
@@ -140,7 +148,7 @@ def bills_plainly(ctx: SyncContext, how: str) -> str:
 @pytest.mark.parametrize(
     ("task", "how"),
     [
-        *((bills, how) for how in ("step", "wait", "call", "branch")),
+        *((bills, how) for how in ("step", "wait", "call", "branch", "cut")),
         (bills_plainly, "step"),
         (bills_plainly, "wait"),
     ],

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from flowfabric import App, Client, Context
+from flowfabric import App, Client, Context, PermanentError
 from flowfabric.contract.states import PublicState
 from flowfabric.worker import Worker
 from tests.worker.rig import Rig
@@ -35,6 +35,37 @@ async def subscription(ctx: Context, month: int = 1) -> int:
         await ctx.begin_anew(month=month + 1)
     await ctx.wait_for_signal("end")
     return month
+
+
+@app.task(retries=1, backoff=0.001)
+async def trial(ctx: Context, how: str) -> None:
+    """Register an undo function where the start that begins anew does not come."""
+
+    async def charge() -> None:
+        await ctx.undo("charge", refund)
+
+    if how == "over":
+        raise PermanentError("no card")
+    if how == "in a step":
+        await ctx.step("charge", charge)
+        await ctx.sleep("once more from the top", 0.001)
+    elif not ctx.retry_count:
+        await ctx.step("charge", happened.clear)
+        await charge()
+        raise ConnectionError
+    await ctx.begin_anew(how="over")
+
+
+def refund() -> None:
+    happened.append("refund")
+
+
+@pytest.mark.parametrize("how", ["in a step", "in an earlier attempt"])
+async def test_a_registration_of_an_earlier_start_outlasts_a_new_beginning(rig: Rig, how: str) -> None:
+    async with Worker(rig.stores, app):
+        run = await rig.submit(trial, how=how)
+        await rig.undoer(run, PublicState.COMPLETED)
+    assert happened == ["refund"]
 
 
 async def test_months_are_undone_and_done_again(rig: Rig) -> None:
