@@ -25,8 +25,8 @@ from flowfabric.contract.budget import BudgetChange
 from flowfabric.contract.conditions import TimeoutOnly
 from flowfabric.contract.execution_changes import ExecutionUnblock
 from flowfabric.contract.lane import LaneSetState
-from flowfabric.contract.states import TERMINAL_STATES, LaneState
-from flowfabric.contract.suspension import SuspensionList
+from flowfabric.contract.states import TERMINAL_STATES, LaneState, PublicState
+from flowfabric.contract.suspension import SuspensionList, SuspensionResume
 from flowfabric.worker import calls
 from tests.simulator import (
     attempt_checks,
@@ -225,6 +225,12 @@ class Simulation:
         blocked = {command.execution_id for command in self.history.requested("execution.block")}
         for run in (info.execution_id for info in live if info.execution_id in blocked):
             await try_once(client.stores.execution.unblock(ExecutionUnblock(execution_id=run)))
+        for info in live if self.history.had("failover") else ():
+            is_stuck = info.public_state is PublicState.SUSPENDED and self._is_quiet()
+            if is_stuck and info.current_attempt_index:  # the rerun of its call may be lost
+                await try_once(
+                    client.stores.suspension.resume(SuspensionResume(execution_id=info.execution_id))
+                )
         page = await self.cluster.backend.suspension.list(SuspensionList(limit=limits.SUSPENSION_PAGE_MAX))
         for waiting in page.suspensions:
             if isinstance(waiting.condition, TimeoutOnly):
@@ -239,6 +245,10 @@ class Simulation:
                 for name in ("xenia", "yann"):
                     if await try_once(run.approve(key, by=name)) is None:
                         await try_once(run.signal(key, "the end"))
+
+    def _is_quiet(self) -> bool:
+        """Whether no task has started for half the time after which runs count as stuck."""
+        return all(note.t < now() - STUCK_S / 2 for note in self.history.notes["start"][-1:])
 
     async def _cancel_endless(self, live: list[Any]) -> None:
         parents = {info.execution_id: info.flow_id for info in live}

@@ -3,7 +3,8 @@
 A claim whose reply is lost is repeated with its id, which gives the same leases. A claim that is cancelled while it
 waits may have been granted already: its id is asked for once more, with a kind that no task can have, so that the
 answer is exactly the leases it was given and nothing new. They are handed back: an embedded store may have
-taken them back by itself already.
+taken them back by itself already. That question may overtake the claim. Its server then takes the leases back, or, if
+it has not noticed the end of the connection, they run out.
 """
 
 from __future__ import annotations
