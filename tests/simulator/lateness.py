@@ -71,6 +71,8 @@ async def watch_queues(cluster: Any) -> None:
                 and not await _awaits_silent_worker(cluster.backend, info)
             ):
                 starts = History.current.counts[info.execution_id, "start"]
+                if info.kind.endswith("rated"):  # another run may take the room between two looks
+                    starts = sum(note.kind == info.kind for note in History.current.notes["start"])
                 pairs += [(info.execution_id, starts, claim) for claim in fitting]
         for run, _, claim in pairs:
             if (run, _, claim) in before and not _is_excused(now() - LATE_S):

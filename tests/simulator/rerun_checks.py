@@ -33,8 +33,13 @@ def check_values(outcome: Outcome, history: History) -> None:
 
 
 def check_work(outcome: Outcome, history: History) -> None:
-    """Nothing is done or called before the step runs again."""
+    """Nothing is done or called before the step runs again.
+
+    Exceptions: a step that was left unfinished, and a failure just before an error outside of steps.
+    """
     for rerun in _reruns(outcome, history):
+        if history.counts[rerun.run, "note leaves_behind"] or history.counts[rerun.run, "note fails"]:
+            continue
         begun = [
             each for each in history.notes["begin"] if each.run == rerun.run and each.epoch > rerun.epoch
         ]

@@ -70,12 +70,28 @@ def is_calm(history: History) -> bool:
 
 def check_leases_last(outcome: Outcome, history: History) -> None:
     """No lease runs out while its worker lives and is heard: none is granted and then forgotten, or dropped."""
-    for run_id, run in outcome.runs.items() if not history.had(*SILENCING_FAULTS) else ():
+    # A worker on the store itself runs timers while no server hears the others.
+    is_unheard = history.had("kill_server") and any(
+        call.by.startswith("worker") for call in history.called("lease.expire")
+    )
+    overtaken = _find_overtaken_claims(history)
+    for run_id, run in outcome.runs.items() if not (is_unheard or history.had(*SILENCING_FAULTS)) else ():
         for event in run.lease_events:
-            if event.reason == "lease_expired":
+            if event.reason == "lease_expired" and event.lease_id not in overtaken:
                 history.violate("a lease runs out without a cause", event, run_id)
             elif event.reason == STOPPED:
                 history.violate("a worker drops a run without a cause", event, run_id)
+
+
+def _find_overtaken_claims(history: History) -> set[str]:
+    """Return the leases that a cancelled claim got after its worker had looked for them. They just run out."""
+    recovered, leases = set(), set()
+    for call in (each for each in history.called("lease.claim") if each.is_ok):
+        if call.command.kinds != (NO_KIND,):
+            leases |= {lease.lease_id for lease in call.reply.leases if call.command.claim_id in recovered}
+        elif not call.reply.leases:
+            recovered.add(call.command.claim_id)
+    return leases
 
 
 def check_paid_work(outcome: Outcome, history: History) -> None:
@@ -356,6 +372,7 @@ def _may_not_undo(result: Any, outcome: Outcome, history: History) -> bool:
     """Whether code has changed, an operator has stopped an undoing or rerun a call, or a task ended as it failed."""
     undoings = (run for run in outcome.runs.values() if UNDOES_TAG in run.info.tags)
     is_unsure = "there may be more to undo, but the task raised" in result.message
+    is_unsure |= "the task does not end, and works outside" in result.message and bool(history.notes["idles"])
     is_unsure |= "was rerun since" in result.message and any(map(outcome.was_rerun, outcome.runs))
     return is_unsure or history.had("deploy", "canary") or any(run.state == "cancelled" for run in undoings)
 
