@@ -23,7 +23,7 @@ from flowfabric.rules.calling import calling
 from flowfabric.rules.due_between import is_flow, is_undo_due
 from flowfabric.rules.flow import adopt, write
 from flowfabric.rules.planning import Part
-from flowfabric.rules.settling import UNDO_KEY, judge, settle
+from flowfabric.rules.settling import UNDO_KEY, judge, retain, settle
 from flowfabric.rules.view import Subject, View
 
 AGAIN_MS: Final = 10_000
@@ -90,6 +90,7 @@ def begin(view: View, command: FlowCall, child_id: ExecutionId, parts: Sequence[
     adopt(view, ended, child)
     child.relate(name=command.name, undoes=True)
     ended.relate(undo_at_ms=None, undoing=ended.relations.undoing + 1, was_undone=True)
+    retain(view, ended)  # that may not have had its turn, as there were many children to stop
     judge(view, child)
     settle(view, [child.id])
 
