@@ -211,6 +211,35 @@ async def test_a_new_name_hides_no_other_change(
     assert f"and now gets {change}" in await log_of(rig, run)
 
 
+async def test_a_member_that_waits_for_its_input_is_no_change(rig: Rig) -> None:
+    waiting = []
+
+    async def whole(ctx: Context, part: Any) -> None:
+        flow = App("shop").workflow("flow")
+        last = flow.add(part.using(name="last"), flow.add(part.using(name="first"), 1).result)
+        if ctx.retry_count:
+            await ctx.call(last)
+        else:
+            await asyncio.gather(ctx.call(last), fail_after_deploy(ctx))
+
+    async def fail_after_deploy(ctx: Context) -> None:
+        await ctx.wait_for_signal("deployed")
+        raise ConnectionError
+
+    async def is_retry_waiting() -> bool:
+        found = await rig.describe(run)
+        return found.retry_count == 1 and found.public_state is PublicState.SUSPENDED
+
+    async with Worker(rig.stores, version(whole, "old", waiting=waiting)):
+        run = await rig.submit("whole", policy=ONE_RETRY)
+        await until(lambda: bool(waiting))
+        await rig.until_state(run, PublicState.SUSPENDED)
+    async with Worker(rig.stores, version(whole, "new", waiting=waiting, formerly="old")):
+        await rig.answer(run, "deployed")
+        await until(is_retry_waiting)
+    assert "now gets" not in await log_of(rig, run, 1)
+
+
 @pytest.mark.parametrize("later", [[1, 2, 3], [3, 1, 2]])
 async def test_stored_calls_in_another_order_get_a_warning(rig: Rig, later: list[int]) -> None:
     order = [1, 2, 3]

@@ -9,7 +9,7 @@ from typing import Any, Final, cast
 import msgspec
 
 from flowfabric.contract.backend import Stores
-from flowfabric.contract.errors import PayloadTooLarge, Refused
+from flowfabric.contract.errors import ExecutionNotTerminal, PayloadTooLarge, Refused
 from flowfabric.contract.execution import ExecutionReadContext, ExecutionReadInfo
 from flowfabric.contract.flow_graph import FlowMember, call_id, member_id, namings
 from flowfabric.contract.ids import ExecutionId
@@ -27,6 +27,8 @@ from flowfabric.worker.task_output import TaskLog
 
 AT_ONCE: Final = 64
 _OTHER_WORK: Final = "other work"
+_UNREADABLE: Final = (PayloadTooLarge, KeyMissing, ValueMissing, ExecutionNotTerminal)
+"""Reasons why an input cannot be compared. The last: it needs the result of a member that has not ended."""
 
 
 async def known_call(steps: Steps, name: str, formerly: Sequence[str], merged: Sequence[str] = ()) -> str:
@@ -133,7 +135,7 @@ async def _compare(stores: Stores, members: Sequence[FlowMember], child_id: Exec
         ids = [child_id if is_alone else member_id(child_id, member.name) for member in some]
         reads = (stores.execution.read_context(ExecutionReadContext(execution_id=each)) for each in ids)
         for member, before in zip(some, await asyncio.gather(*reads, return_exceptions=True), strict=True):
-            if isinstance(before, PayloadTooLarge | KeyMissing | ValueMissing):  # it cannot be compared
+            if isinstance(before, _UNREADABLE):
                 continue
             if isinstance(before, Refused):
                 return f"{_OTHER_WORK}: {member.name} is new"
