@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from flowfabric.backends.composed.limits.implied import FRESH_FOR_S
+from flowfabric.contract.lease import BY_LIMIT
 from tests.simulator import tasks
 from tests.simulator.cluster import CONCURRENCY
 from tests.simulator.history import History
@@ -126,7 +127,11 @@ def check_pauses(outcome: Outcome, history: History) -> None:
 def check_rates(outcome: Outcome, history: History) -> None:
     """Within any window no more tasks start than a rate allows."""
     starts = defaultdict(list)
-    asking = {each.execution_id for each in history.requested("signal.decide")}
+    asking = {  # about a budget, before their first start
+        run_id
+        for run_id, run in outcome.runs.items()
+        if any(each.reason == "suspended" and each.actor == BY_LIMIT for each in run.lease_events)
+    } | {each.execution_id for each in history.requested("signal.decide")}
     for note, leased_at, _ in _starts(outcome, history):
         # A run counts at its first lease, also if that is lost or handed back before the task begins.
         is_later = history.had("deploy", "canary", "payloads_missing") or note.run in asking

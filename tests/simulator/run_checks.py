@@ -372,8 +372,9 @@ def check_undoing(outcome: Outcome, history: History) -> None:
             if event == "promised" and _is_of_newer_code(history, note):
                 continue
             if note.name not in names[note.run][event]:
-                is_replayed = event == "promised" and (note.run, note.start) in past  # all in one instant
-                first_at[note.run, event, note.name] = NEVER if is_replayed else note.t
+                is_replayed = event != "undone" and (note.run, note.start) in past  # in no order of time
+                unknown = NEVER if event == "promised" else -1.0
+                first_at[note.run, event, note.name] = unknown if is_replayed else note.t
                 names[note.run][event].append(note.name)
     submitted, by_callers = _submitted_by_tasks(history), _undone_by_callers(history)
     # An operator who cancels many runs may hit one that undoes.

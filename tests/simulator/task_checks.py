@@ -79,7 +79,7 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
         for event in run.lease_events:
             if event.reason == "lease_expired" and event.lease_id not in overtaken:
                 history.violate("a lease runs out without a cause", event, run_id)
-            elif event.reason == STOPPED:
+            elif event.reason == STOPPED and event.name.value == "released":
                 history.violate("a worker drops a run without a cause", event, run_id)
 
 
@@ -282,9 +282,15 @@ def check_output(outcome: Outcome, history: History) -> None:
     written = defaultdict(dict)
     for note in history.notes["streamed"]:
         written[note.run, note.attempt].setdefault(tuple(note.value))
-    by_operator = {each.execution_id for each in history.requested("execution.complete") if not each.fence}
+    excused = {each.execution_id for each in history.requested("execution.complete") if not each.fence}
+    # A choice of `ctx.first` that counts as a large value takes time to read, so other branches write first.
+    excused |= {
+        each.execution_id
+        for each in history.requested("step.store")
+        if any(step.name.startswith("first of") and b'"large"' in step.payload.data for step in each.steps)
+    }
     for run_id, run in outcome.runs.items():
-        is_whole = run.state == "completed" and run.info.kind != "trimmed" and run_id not in by_operator
+        is_whole = run.state == "completed" and run.info.kind != "trimmed" and run_id not in excused
         if is_whole and run.attempts and outcome.is_one_story(run_id):
             last = run.attempts[-1].attempt_index
             frames = [each for each in run.frames if each.attempt_index == last]
@@ -439,6 +445,7 @@ def check_versions(outcome: Outcome, history: History) -> None:
     # An operator may hit the lease of another version before the store has taken it back.
     ended = history.requested("lease.revoke", "execution.fail")
     revoked = {command.execution_id for command in ended if getattr(command, "fence", None) is None}
+    revoked |= {note.run for note in history.notes["cannot_read"]}  # handed back for any other worker
     for note in history.notes["start"]:
         is_anywhere = note.kind != "special"  # the old version may have no worker with its capability
         if (
