@@ -211,12 +211,13 @@ async def test_a_new_name_hides_no_other_change(
     assert f"and now gets {change}" in await log_of(rig, run)
 
 
-async def test_a_member_that_waits_for_its_input_is_no_change(rig: Rig) -> None:
+async def test_a_member_that_waits_for_its_input_hides_no_change(rig: Rig) -> None:
     waiting = []
 
     async def whole(ctx: Context, part: Any) -> None:
         flow = App("shop").workflow("flow")
         last = flow.add(part.using(name="last"), flow.add(part.using(name="first"), 1).result)
+        flow.add(part.using(name="other"), 2 + ctx.retry_count)
         if ctx.retry_count:
             await ctx.call(last)
         else:
@@ -237,7 +238,7 @@ async def test_a_member_that_waits_for_its_input_is_no_change(rig: Rig) -> None:
     async with Worker(rig.stores, version(whole, "new", waiting=waiting, formerly="old")):
         await rig.answer(run, "deployed")
         await until(is_retry_waiting)
-    assert "now gets" not in await log_of(rig, run, 1)
+    assert "now gets another `n` in old[other]" in await log_of(rig, run, 1)
 
 
 @pytest.mark.parametrize("later", [[1, 2, 3], [3, 1, 2]])
