@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from flowfabric import App, Context
+from flowfabric.contract.errors import ExecutionNotTerminal
 from flowfabric.contract.execution import ExecutionReplay, ResultCompleted
 from flowfabric.contract.policies import ExecutionPolicy, FixedBackoff, RetryPolicy
 from flowfabric.contract.states import PublicState
@@ -211,34 +212,25 @@ async def test_a_new_name_hides_no_other_change(
     assert f"and now gets {change}" in await log_of(rig, run)
 
 
-async def test_a_member_that_waits_for_its_input_hides_no_change(rig: Rig) -> None:
+async def test_a_member_whose_dependency_is_rerun_is_no_new_work(rig: Rig, monkeypatch) -> None:
+    """Its input cannot be read until that rerun has ended."""
     waiting = []
 
     async def whole(ctx: Context, part: Any) -> None:
-        flow = App("shop").workflow("flow")
-        last = flow.add(part.using(name="last"), flow.add(part.using(name="first"), 1).result)
-        flow.add(part.using(name="other"), 2 + ctx.retry_count)
-        if ctx.retry_count:
-            await ctx.call(last)
-        else:
-            await asyncio.gather(ctx.call(last), fail_after_deploy(ctx))
+        await CALLS["workflow"](ctx, part, 1 if part.name == "old" else 3)
 
-    async def fail_after_deploy(ctx: Context) -> None:
-        await ctx.wait_for_signal("deployed")
-        raise ConnectionError
-
-    async def is_retry_waiting() -> bool:
-        found = await rig.describe(run)
-        return found.retry_count == 1 and found.public_state is PublicState.SUSPENDED
+    async def refuse(_: object) -> None:
+        raise ExecutionNotTerminal
 
     async with Worker(rig.stores, version(whole, "old", waiting=waiting)):
-        run = await rig.submit("whole", policy=ONE_RETRY)
+        run = await rig.submit("whole")
         await until(lambda: bool(waiting))
         await rig.until_state(run, PublicState.SUSPENDED)
+    monkeypatch.setattr(rig.stores.execution, "read_context", refuse)
     async with Worker(rig.stores, version(whole, "new", waiting=waiting, formerly="old")):
-        await rig.answer(run, "deployed")
-        await until(is_retry_waiting)
-    assert "now gets another `n` in old[other]" in await log_of(rig, run, 1)
+        await rig.answer(waiting[0], "go")
+        assert isinstance(await rig.result(run), ResultCompleted)
+    assert not await log_of(rig, run)
 
 
 @pytest.mark.parametrize("later", [[1, 2, 3], [3, 1, 2]])

@@ -55,8 +55,8 @@ async def begun(rig: Rig, app: App) -> Any:
     return run
 
 
-async def log_of(rig: Rig, run: Any, attempt_index: int = 0) -> str:
-    command = AttemptReadLog(execution_id=run, attempt_index=attempt_index)
+async def log_of(rig: Rig, run: Any) -> str:
+    command = AttemptReadLog(execution_id=run, attempt_index=0)
     return "\n".join(line.text for line in (await rig.stores.attempt.read_log(command)).lines)
 
 

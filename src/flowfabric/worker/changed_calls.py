@@ -28,7 +28,7 @@ from flowfabric.worker.task_output import TaskLog
 AT_ONCE: Final = 64
 _OTHER_WORK: Final = "other work"
 _UNREADABLE: Final = (PayloadTooLarge, KeyMissing, ValueMissing, ExecutionNotTerminal)
-"""Reasons why an input cannot be compared. The last: it needs the result of a member that has not ended."""
+"""Reasons why an input cannot be compared. The last: it needs the result of a member that is being rerun."""
 
 
 async def known_call(steps: Steps, name: str, formerly: Sequence[str], merged: Sequence[str] = ()) -> str:
