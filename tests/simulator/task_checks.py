@@ -75,11 +75,13 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
         call.by.startswith("worker") for call in history.called("lease.expire")
     )
     overtaken = _find_overtaken_claims(history)
+    # A member of a cancelled workflow may keep its lease, and is refused a new call.
+    refused = {call.command.execution_id for call in history.called("flow.call") if _is_answer(call.reply)}
     for run_id, run in outcome.runs.items() if not (is_unheard or history.had(*SILENCING_FAULTS)) else ():
         for event in run.lease_events:
             if event.reason == "lease_expired" and event.lease_id not in overtaken:
                 history.violate("a lease runs out without a cause", event, run_id)
-            elif event.reason == STOPPED and event.name.value == "released":
+            elif event.reason == STOPPED and event.name.value == "released" and run_id not in refused:
                 history.violate("a worker drops a run without a cause", event, run_id)
 
 
