@@ -11,7 +11,7 @@ import pytest
 import flowfabric
 from flowfabric import Client
 from flowfabric.client.creating import Creating
-from flowfabric.contract.errors import OutcomeUnknown, ResourceExhausted
+from flowfabric.contract.errors import LaneNotAccepting, OutcomeUnknown, ResourceExhausted
 from flowfabric.contract.execution import (
     ExecutionCreate,
     ExecutionCreated,
@@ -78,6 +78,17 @@ async def test_a_busy_store_does_not_make_an_answer_known() -> None:
 
         reply = await Creating(client.stores)(create, ExecutionCreate(kind=Kind("resize")))
         assert [info.execution_id async for info in client.list()] == [reply.execution_id]
+
+
+async def test_a_closed_queue_does_not_make_an_answer_known() -> None:
+    async with flowfabric.connect("sqlite:///:memory:") as client:
+        troubles = [OutcomeUnknown("cut"), LaneNotAccepting()]
+
+        async def create(_: ExecutionCreate) -> None:
+            raise troubles.pop(0)
+
+        with pytest.raises(OutcomeUnknown, match="cut"):
+            await Creating(client.stores)(create, ExecutionCreate(kind=Kind("resize")))
 
 
 @pytest.mark.parametrize("over_server", [False, True])

@@ -372,6 +372,20 @@ async def test_an_unknown_outcome_is_not_forgotten(proxy: CuttingProxy, connect:
         await stores.execution.create(CREATE)
 
 
+@pytest.mark.parametrize("command", [CREATE, ExecutionCreateMany(executions=(CREATE, CREATE))])
+async def test_a_closed_queue_does_not_make_an_outcome_known(
+    proxy: CuttingProxy, connect: Connect, command
+) -> None:
+    """The first request may still be on its way, and arrive when the queue is open again."""
+    stores = connect()
+    await stores.lane.set_state(LaneSetState(lane=Lane("default"), state=LaneState.DRAINING))
+    proxy.cut("POST /v1/executions", Cut.REPLY)
+    create = stores.execution.create if command is CREATE else stores.execution.create_many
+    with pytest.raises(OutcomeUnknown) as raised:
+        await create(command)
+    assert raised.value.details.keys() & {"execution_id", "execution_ids"}
+
+
 async def test_a_busy_server_is_given_the_time_it_asks_for(proxy: CuttingProxy, connect: Connect) -> None:
     """`Retry-After` is waited for; when it reaches past the deadline, the call ends at once.
 

@@ -46,11 +46,13 @@ class Creating:
         resends = 0
         while True:
             try:
-                reply = await create(named)
+                reply = await resend.answer_to(create(named), unknown)
                 if isinstance(reply, ExecutionsCreated):
                     resend.check_items(reply)
                 return reply
             except resend.TRANSIENT as error:
+                if error is unknown:
+                    raise
                 if isinstance(error, OutcomeUnknown):
                     resend.tell_ids(error, named)
                     unknown = error

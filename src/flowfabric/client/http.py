@@ -331,7 +331,7 @@ class HttpStores:
         trouble_since: float | None = None
         for resends in range(resend.RESENDS_MAX):
             try:
-                return await once(max(0.001, deadline - loop.time()))
+                return await resend.answer_to(once(max(0.001, deadline - loop.time())), unknown)
             except Trouble as trouble:
                 error = trouble.error
                 if isinstance(error, OutcomeUnknown):

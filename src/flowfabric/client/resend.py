@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import Awaitable, Iterator
 from email.utils import parsedate_to_datetime
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -19,6 +19,7 @@ from flowfabric.contract import ids
 from flowfabric.contract.budget import BudgetReportUsage, BudgetReserve, BudgetSpend
 from flowfabric.contract.errors import (
     FlowFabricError,
+    LaneNotAccepting,
     OutcomeUnknown,
 )
 from flowfabric.contract.execution import (
@@ -41,6 +42,8 @@ ROOM_S: Final = 0.1
 """A call is not sent again with less than this left: it would end in silence, and hide what the last answer said."""
 RESENDS_MAX: Final = 1_000
 """A bound beside the deadline."""
+
+Reply = TypeVar("Reply")
 
 
 def is_transient(error: FlowFabricError) -> bool:
@@ -133,6 +136,24 @@ def check_items(reply: ExecutionsCreated) -> None:
     for item in reply.results:
         if isinstance(item, ItemRefused) and item.code == OutcomeUnknown.code:
             raise OutcomeUnknown(item.message)
+
+
+async def answer_to(sending: Awaitable[Reply], unknown: FlowFabricError | None) -> Reply:
+    """Await a sending; `unknown` is the error of an earlier one that may have been carried out.
+
+    Raises: `unknown` instead of the refusal of a closed queue. The earlier request may arrive once it is open again.
+    """
+    try:
+        reply = await sending
+    except LaneNotAccepting as error:
+        if unknown is None:
+            raise
+        raise unknown from error
+    if unknown is not None and isinstance(reply, ExecutionsCreated):
+        codes = (item.code for item in reply.results if isinstance(item, ItemRefused))
+        if LaneNotAccepting.code in codes:
+            raise unknown
+    return reply
 
 
 def is_repeatable(operation: Operation, command: msgspec.Struct) -> bool:
