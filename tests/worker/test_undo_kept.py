@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import pytest
 
-from flowfabric import App, Client, Context, StepFailed
+from flowfabric import App, Client, Context, PermanentError, StepFailed
 from flowfabric.contract.execution import ExecutionSnapshot
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.step import StepList
@@ -158,3 +158,30 @@ async def test_it_is_stored_after_the_failure_that_led_to_it(rig: Rig, is_step_f
         await rig.result(run)
     journal = await rig.stores.step.list(StepList(execution_id=run))
     assert journal.steps[0].name == "fails"
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda ctx: ctx.back_off(0.001),
+        lambda ctx: ctx.progress(50),
+        lambda ctx: ctx.stream("word"),
+        lambda ctx: ctx.flush(),
+        lambda ctx: ctx.step_key("hotel"),
+    ],
+    ids=["back_off", "progress", "stream", "flush", "step_key"],
+)
+async def test_no_call_of_the_context_keeps_the_replay_from_a_local_function(rig: Rig, call) -> None:
+    """The ended run has no lease, so the store would refuse any write."""
+    app = App("travel")
+
+    @app.task
+    async def travel(ctx: Context) -> None:
+        await call(ctx)
+        await ctx.step("hotel", book, "hotel")
+        await ctx.undo("hotel", lambda: happened.append("release hotel"))
+        raise PermanentError("no flight")
+
+    async with Worker(rig.stores, app):
+        await rig.undoer(await rig.submit(travel), PublicState.COMPLETED)
+    assert happened == ["book hotel", "release hotel"]

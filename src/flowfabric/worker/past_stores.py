@@ -37,7 +37,6 @@ class PastStores:
         self.signal: SimpleNamespace = SimpleNamespace(list=self._list_signals)
         self.suspension: SimpleNamespace = SimpleNamespace(create_waitpoint=self._create_waitpoint)
         self.flow: SimpleNamespace = SimpleNamespace(call=self._call, list_members=_refuse_members)
-        self.quota: SimpleNamespace = SimpleNamespace(back_off=_do_nothing)
         self.execution: SimpleNamespace = SimpleNamespace(
             read_context=self._read_context, read_result=self._read_result
         )
@@ -101,7 +100,3 @@ class PastStores:
 async def _refuse_members(_: object) -> None:
     """A history does not have the members of a workflow, so its failure stays unexplained."""
     raise FlowNotFound
-
-
-async def _do_nothing(_: object) -> None:
-    """Accept a write that has no reply."""
