@@ -25,7 +25,8 @@ def check_values(outcome: Outcome, history: History) -> None:
         notes = [each for each in history.notes["got"] if each.run == rerun.run]
         first = {each.name: each.value for each in notes if each.epoch == rerun.epoch}
         for note in (each for each in notes if each.epoch > rerun.epoch and each.name in first):
-            if note.name in rerun.before and note.value != first[note.name]:
+            is_same_code = not history.counts[rerun.run, "note fails"]  # a rerun resets the count of retries
+            if note.name in rerun.before and note.value != first[note.name] and is_same_code:
                 history.violate("a rerun changes an earlier value", (first[note.name], note), note.run)
             is_later = note.name in rerun.after and note.name.startswith(("step", "nested"))
             if is_later and note.value == first[note.name] and "#" in str(note.value):

@@ -228,15 +228,6 @@ async def books_inside(ctx: Context) -> None:
         raise PermanentError("no visa")
 
 
-async def test_a_rerun_repeats_an_undone_inner_step(ff: Lab) -> None:
-    run = await ff.submit(books_inside)
-    with pytest.raises(TaskFailed):
-        await run.result()
-    await ff.client.run(run.id).rerun()
-    await run.result()
-    assert happened == ["ask", "book", "back book", "book"]
-
-
 @app.task
 async def books_then_begins_anew(ctx: Context, has_booked: bool = False) -> None:
     async def trip() -> None:
@@ -251,8 +242,9 @@ async def books_then_begins_anew(ctx: Context, has_booked: bool = False) -> None
         raise PermanentError("no visa")
 
 
-async def test_a_rerun_repeats_an_inner_step_from_before_the_new_beginning(ff: Lab) -> None:
-    run = await ff.submit(books_then_begins_anew)
+@pytest.mark.parametrize("task", [books_inside, books_then_begins_anew])
+async def test_a_rerun_repeats_an_undone_inner_step(ff: Lab, task) -> None:
+    run = await ff.submit(task)
     with pytest.raises(TaskFailed):
         await run.result()
     await ff.client.run(run.id).rerun()
