@@ -51,7 +51,7 @@ class Creating:
                     resend.check_items(reply)
                 return reply
             except resend.TRANSIENT as error:
-                if error is unknown:
+                if error is unknown:  # a closed queue has refused, and refusals are not sent again
                     raise
                 if isinstance(error, OutcomeUnknown):
                     resend.tell_ids(error, named)

@@ -161,8 +161,7 @@ class Failures:
         """
         if self._saving is not None:  # else it would be stored after it was forgotten
             await asyncio.wait((self._saving,))
-        names = [each.name for each in self._open if not self._was_answered(each.name)]
-        names += self._sequencer.open_entries
+        names = self._find_unanswered() + self._sequencer.open_entries
         names += self._names_behind(errors := _errors_in(error))
         recovered = self._journal.recovered.intersection(self.together)
         groups = (self.together.get(name, (name,)) for name in names)
@@ -176,16 +175,18 @@ class Failures:
         if again or notes or self._cleanups:
             await self._journal.forget_failures(again, self._cleanups, notes)
 
-    def _was_answered(self, name: str) -> bool:
-        """Say whether an earlier start went on after a failure, to a step or wait that this one has not reached."""
-        kept = self._journal.kept
-        if kept is None or (failure := kept.steps.get(name)) is None:
-            return False
+    def _find_unanswered(self) -> list[str]:
+        """Name the open failures, except ones after which an earlier start began a step or wait."""
+        names, kept = [each.name for each in self._open], self._journal.kept
+        if kept is None or not names:
+            return names
         steps = (kept.steps[each] for each in self._sequencer.unreached if each not in kept.after_failures)
-        if any(step.number > failure.number for step in steps if not step.is_note or is_given_up(step.name)):
-            return True
+        last = max((step.number for step in steps if not step.is_note or is_given_up(step.name)), default=0)
         waits = kept.waitpoints.values() if self._sequencer.is_single else ()
-        return any(wait.created_at_ms >= failure.finished_at_ms for wait in waits if not wait.is_early)
+        last_wait_ms = max((wait.created_at_ms for wait in waits if not wait.is_early), default=-1)
+        stored = (kept.steps[name] for name in names if name in kept.steps)
+        final = {each.name for each in stored if each.number < last or each.finished_at_ms <= last_wait_ms}
+        return [name for name in names if name not in final]
 
     def _names_behind(self, errors: list[BaseException]) -> list[str]:
         """Return the names of the steps and waits that have raised these errors, and of all that followed the first."""
