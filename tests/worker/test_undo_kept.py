@@ -9,6 +9,7 @@ from contextlib import suppress
 import pytest
 
 from flowfabric import App, Client, Context, PermanentError, StepFailed
+from flowfabric.contract.attempt import AttemptReadLog
 from flowfabric.contract.execution import ExecutionSnapshot
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.step import StepList
@@ -104,6 +105,38 @@ async def test_a_function_without_a_name(rig: Rig) -> None:
         await Client(rig.stores).run(undoer.execution_id).rerun()
         await rig.until_state(undoer.execution_id, PublicState.COMPLETED)
     assert happened == ["give back"]
+
+
+async def test_versions_that_know_more_and_less_take_turns(rig: Rig) -> None:
+    """The undoing warns of no changed order, although only a later start finds that the journal has everything."""
+
+    def with_calls(undoes: Callable[..., object] | None) -> App:
+        app = App("travel")
+
+        @app.task
+        async def seat(ctx: Context, row: str) -> None:
+            await ctx.undo("seat", release, row)
+
+        @app.task
+        async def travel(ctx: Context) -> None:
+            if undoes is not None:
+                await ctx.undo("flight", undoes, times=1)
+            await ctx.map(seat, ["a", "b"])
+            await ctx.wait_for_signal("confirmed")
+
+        return app
+
+    def refuse(times: int) -> None:
+        raise PermanentError("not today")
+
+    undoer = (await undone_by(rig, *[with_calls(refuse)] * 2, PublicState.FAILED)).execution_id
+    async with Worker(rig.stores, with_calls(None)):
+        for _ in range(2):
+            await Client(rig.stores).run(undoer).rerun()
+            await rig.until_state(undoer, PublicState.FAILED)
+    assert sorted(happened) == ["release a 1", "release b 1"]
+    log = await rig.stores.attempt.read_log(AttemptReadLog(execution_id=undoer, attempt_index=2))
+    assert not [line.text for line in log.lines if line.level == "warning"]
 
 
 async def test_a_run_of_an_earlier_worker(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
