@@ -324,6 +324,26 @@ def test_reports_that_nobody_awaits_are_a_warning(ff: Lab) -> None:
     ]
 
 
+@app.task
+async def trusting(ctx: Context) -> bool:
+    return bool(await ctx.wait_for_signal("offer", about={"cents": 5}))
+
+
+@app.task
+def trusting_in_a_thread(ctx: SyncContext) -> bool:
+    return bool(ctx.wait_for_signal("offer", about={"cents": 5}))
+
+
+@pytest.mark.parametrize("task", [trusting, trusting_in_a_thread])
+@pytest.mark.parametrize(("decision", "warnings"), [("approve", 0), ("reject", 1)])
+def test_a_rejection_in_an_if_is_a_warning(ff: Lab, task: Any, decision: str, warnings: int) -> None:
+    """It stays true, as released programs expect."""
+    run = ff.submit(task)
+    getattr(run, decision)()
+    assert run.result() is True
+    assert ["test `verdict.approved`" in line for line in log_of(ff, run)] == [True] * warnings
+
+
 def test_a_step_left_behind_is_a_warning(ff: Lab) -> None:
     """A task that returns beside its own step says which one."""
     run = ff.submit(leaving)

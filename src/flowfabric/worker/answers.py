@@ -17,8 +17,10 @@ from flowfabric.contract.signal import SignalInfo
 from flowfabric.contract.states import FailureClass
 from flowfabric.contract.step import StepInfo
 from flowfabric.payloads.files import describe_files, has_files, with_files
+from flowfabric.worker.attempt import CURRENT
 from flowfabric.worker.errors import HandlerError, PermanentError
 from flowfabric.worker.set_order import encode_in_order
+from flowfabric.worker.task_output import TaskLog
 
 
 class SignalTimeout(HandlerError, TimeoutError):
@@ -91,6 +93,14 @@ class Signals(msgspec.Struct, frozen=True, kw_only=True):
     def sources(self) -> tuple[str, ...]:
         """The senders, each once."""
         return _each_once([signal.source for signal in self.signals])
+
+    def __bool__(self) -> bool:
+        """Stay true after a rejection, with a warning: released programs tell a verdict from None by its truth."""
+        if self.name == "rejected" and (run := CURRENT.get()) is not None and not run.is_past:
+            TaskLog(run).warning(
+                "the task tests a rejection with `if`, and it is true: test `verdict.approved`, or `verdict is None`"
+            )
+        return True
 
 
 Tell = Callable[[str, str], object]
