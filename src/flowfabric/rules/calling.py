@@ -100,11 +100,17 @@ def recall(view: View, command: FlowCall, child_id: ExecutionId) -> FlowCalled |
     When retention has removed the calls of an earlier run, all of them are made anew.
     """
     caller, waitpoint = calling(view, command)
+    former: list[Subject] = []
     while (child := view.get(child_id)) is not None and child.relations.parent is not None:
-        runs_again = child.relations.wakes != waitpoint and child.is_ended and not child.has_succeeded
-        if not runs_again or not _is_changed(command, child):
+        if child.relations.wakes == waitpoint:
             return _called_before(view, command, waitpoint, child)
+        former.append(child)
         child_id = member_id(child_id, "with other arguments")
+    # Only a failure is replaced. An operator may have rerun it since, so the last one counts.
+    is_replaced = not former or (former[-1].is_ended and not former[-1].has_succeeded)
+    same = next((each for each in former if not _is_changed(command, each)), None)
+    if same is not None or not is_replaced:
+        return _called_before(view, command, waitpoint, same or former[-1])
     since_ms = caller.relations.calls_since_ms
     if child is None and since_ms:
         listed = view.ids(

@@ -51,6 +51,36 @@ async def test_what_had_succeeded_is_done_anew(world: World) -> None:
     assert again.child_id != called.child_id and not again.has_ended
 
 
+@pytest.mark.parametrize("former_ends", [True, False])
+async def test_a_call_with_other_arguments_stays_the_callers(world: World, former_ends: bool) -> None:
+    """An operator's rerun of the failed call does not bring that one back, in this attempt or a later one."""
+
+    async def call(caller: Any, value: str) -> Any:
+        return await world.flow.call(caller, name="c", members=(member("c", input=payload(value)),))
+
+    async def fail_and_rerun(lease: Any) -> Any:
+        await fail_for_good(world, lease)
+        await world.execution.replay(lease.execution_id)
+        return await world.claim_one()
+
+    caller = await world.leased()
+    former = await call(caller, "1")
+    await fail_for_good(world, await world.claim_one())
+    caller = await fail_and_rerun(caller)
+    latest = await call(caller, "2")
+    assert latest.child_id != former.child_id
+    await world.execution.complete(await world.claim_one())
+    await world.execution.replay(former.child_id)
+    if former_ends:
+        await world.execution.complete(await world.claim_one())
+    await world.execution.delay(caller, delay_until_ms=0)
+    await world.advance(1)
+    caller = next(each for each in await world.claim(max_tasks=2) if each.execution_id == caller.execution_id)
+    assert (await call(caller, "2")).child_id == latest.child_id
+    assert (await call(caller, "1")).child_id == latest.child_id
+    assert (await call(await fail_and_rerun(caller), "2")).child_id == latest.child_id
+
+
 async def test_what_was_undone_is_done_anew(world: World) -> None:
     """Nothing else is."""
     caller = await world.leased()
