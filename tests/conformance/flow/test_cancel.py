@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from flowfabric.contract.conditions import Single
 from flowfabric.contract.errors import FlowAlreadyTerminal, FlowNotFound
 from tests.conformance.flow.building import ids_of, member, run, state, states
 from tests.conformance.world import TTL_MS, UNKNOWN, World, case, retrying
@@ -49,6 +50,23 @@ async def test_pending(world: World) -> None:
                 left = await states(world, created.flow_id)
                 assert left["a"] == ("completed" if name == "completed" else "cancelled")
                 assert {left["b"], left["inner"]} <= {"cancelled", "skipped"}
+
+
+async def test_a_wait_that_ends_at_once_gets_no_further_lease(world: World) -> None:
+    """The member is cancelled, also if its answer comes before the engine has looked at it."""
+    for name, end in {
+        "signal": lambda run: world.signal.send(run, key="paid"),
+        "later": lambda run: world.signal.send(run, key="paid", delay_ms=60_000),
+        "operator": world.suspension.resume,
+    }.items():
+        with case(name):
+            created = await world.flow.create(flow_kind="f", members=(member("a"),))
+            lease = await world.claim_one()
+            await world.flow.cancel(flow_id=created.flow_id, cancellation_policy="cancel_pending")
+            await world.suspension.suspend(lease, condition=Single(waitpoint="paid"))
+            await end(lease.execution_id)
+            await world.advance(0)
+            assert await world.state(lease.execution_id) == "cancelled"
 
 
 async def test_refusals(world: World) -> None:
