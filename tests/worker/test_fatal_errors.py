@@ -10,6 +10,7 @@ import pytest
 
 from flowfabric import App, Context, SyncContext, TaskFailed
 from flowfabric.contract import limits
+from flowfabric.worker import calls
 
 app = App("unreadable")
 done: list[str] = []
@@ -201,3 +202,31 @@ async def test_a_step_that_waits_for_its_turn_does_not_begin_after_a_fatal_error
     run = await ff.submit(misreads)
     await run.result()
     assert [line.text async for line in ff.client.run(run.id).log()] == ["paid in attempt 1"]
+
+
+@app.task
+async def book(ctx: Context) -> str:
+    return "seat" * 40_000
+
+
+@app.task
+async def travel(ctx: Context) -> None:
+    booked: list[str] = []
+    await ctx.undo("book", done.extend, booked)
+    with suppress(Exception):
+        booked.append((await ctx.call(book))[:4])
+    await ctx.wait_for_signal("confirmed")
+
+
+async def test_an_undoing_waits_for_a_result_that_is_missing(place, ff, monkeypatch) -> None:
+    """Without it the task's replay would not fill its list, and nothing would be undone."""
+    monkeypatch.setattr(calls, "KEPT_BYTES_MAX", 0)
+    run = await ff.submit(travel)
+    await ff.advance(seconds=1)
+    away = place.rename(place.with_name("away"))
+    place.mkdir()
+    await run.cancel()
+    await ff.advance(seconds=20)
+    shutil.copytree(away, place, dirs_exist_ok=True)
+    await ff.advance(minutes=2)
+    assert done == ["seat"]
