@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from flowfabric.backends.composed.limits import operations
 from flowfabric.contract import limits
 from flowfabric.contract.budget import HardBreach, UsageApplied
-from flowfabric.contract.errors import ExecutionNotActive, InvalidInput, LeaseExpired
+from flowfabric.contract.errors import ExecutionNotActive, InvalidInput, LeaseExpired, StaleLease
 from tests.conformance.budget.test_create import spending
 from tests.conformance.world import TTL_MS, World
 
@@ -140,3 +142,26 @@ async def test_a_lease_ends_during_the_call(world: World, monkeypatch, verb: str
     monkeypatch.setattr(operations, "_check_lease", check_and_end)
     with pytest.raises(ExecutionNotActive):
         await getattr(world.budget, verb)(lease, **{field: {"tokens": 5}})
+
+
+@pytest.mark.parametrize(("verb", "field"), [("spend", "usage"), ("reserve", "amounts")])
+async def test_the_next_lease_begins_during_the_call(world: World, monkeypatch, verb: str, field: str) -> None:
+    """A slow copy of a report that has counted does not count again for the next lease."""
+    await world.budget.create(budget_id="b", hard={"tokens": 100})
+    lease = await world.leased(policy=spending(10))
+    report = partial(getattr(world.budget, verb), lease, report_id="once", **{field: {"tokens": 5}})
+    await report()
+    check = operations._check_lease
+
+    async def check_and_lease_again(*arguments):
+        found = await check(*arguments)
+        await world.execution.delay(lease, delay_until_ms=0)
+        await world.advance(1)
+        await world.claim_one()
+        return found
+
+    monkeypatch.setattr(operations, "_check_lease", check_and_lease_again)
+    with pytest.raises(StaleLease):
+        await report()
+    found = await world.budget.describe(budget_id="b")
+    assert (found.used, found.reserved) == ({"tokens": 5 * (verb == "spend")}, {"tokens": 10})

@@ -208,7 +208,7 @@ async def reserve(decided: Engine, command: BudgetReserve) -> UsageApplied | Har
 
 
 async def _of_holder(
-    decided: Engine, command: BudgetSpend | BudgetReserve, rule: Callable[[Book], Any]
+    decided: Engine, command: BudgetSpend | BudgetReserve, rule: Callable[[Book], UsageApplied | HardBreach]
 ) -> UsageApplied | HardBreach:
     book, keys = await _check_lease(decided, command)
     admission = decided.admissions.of_book(book)
@@ -224,13 +224,19 @@ async def _of_holder(
         if key != OTHER_BUDGETS
         for kind in (DocumentKind.LIMIT, DocumentKind.STANDING)
     }
-    wanted = holder_key(command.execution_id)
-    outcome: UsageApplied | HardBreach
-    outcome, holder = await admission.book.decide(
-        lambda book: (rule(book), book.holder(command.execution_id)), (wanted, *wants)
-    )
-    if holder is None:  # nothing was counted: the run has no limits, or has just lost its lease
+    wanted = (holder_key(command.execution_id), *wants)
+
+    def count_for_this_lease(book: Book) -> tuple[UsageApplied | HardBreach | None, bool]:
+        holder = book.holder(command.execution_id)
+        is_own = holder is not None and holder.lease_epoch <= command.fence.lease_epoch
+        return rule(book) if is_own else None, holder is not None
+
+    outcome, is_held = await admission.book.decide(count_for_this_lease, wanted)
+    if outcome is None:  # the run has no limits, or has just lost its lease
         await _check_lease(decided, command)
+        if not is_held:
+            return UsageApplied()
+        outcome = await admission.book.decide(rule, wanted)  # a failover has set the run's epoch back
     count_breach(outcome)
     if isinstance(outcome, UsageApplied) and outcome.passed:
 
