@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import random
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
 from flowfabric import backends
 from flowfabric.contract.backend import ACCEPTED
+from flowfabric.engine import timers
 from flowfabric.engine.supervisor import Engine
 from flowfabric.server.app import Application
 from flowfabric.server.settings import ServerSettings
@@ -18,7 +21,7 @@ from flowfabric.worker import Worker
 from flowfabric.worker.link import Source
 from tests.simulator import lateness, tasks
 from tests.simulator.embedded import Embedded
-from tests.simulator.loop import Loop, Process
+from tests.simulator.loop import Loop, Process, pause
 from tests.simulator.machine import Machine
 from tests.simulator.network import Network, Stores
 from tests.simulator.payloads import Payloads
@@ -50,7 +53,15 @@ class Cluster:
         self.replaces_workers = True
         self.backend: Any = None
         """For the checks: no fault reaches it."""
+        self.timer_lag_s = 0.0
+        """How late a due timer is served at most."""
         self._numbers = itertools.count(1)
+        timers._serve = partial(self._serve_late, timers._serve, random.Random(f"{seed}/timers"))
+
+    async def _serve_late(self, serve: Any, chance: random.Random, *args: Any) -> bool:
+        if self.timer_lag_s:
+            await pause(self.timer_lag_s * chance.random())
+        return await serve(*args)
 
     async def start(self) -> None:
         self.backend = await backends.connect(self.url) if self.url else self.store.open(has_faults=False)

@@ -133,6 +133,21 @@ async def slow_network(cluster: Cluster, chance: random.Random, seconds: float) 
     await _set_for(seconds, cluster.network, latency_s=chance.choice([0.02, 0.1, 0.5]))
 
 
+async def stray_requests(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    """Break connections whose requests still arrive, long after their repetitions."""
+    share, late_s = chance.choice([0.02, 0.05, 0.2]), chance.choice([0.02, 1, 8])
+    with History.current.during("lossy_network"):
+        await _set_for(seconds, cluster.network, strays=share, stray_s=late_s)
+        await pause(late_s)
+
+
+async def late_timers(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    """Serve each timer late, as behind a backlog. Requests go on, and meet runs whose due work is not done."""
+    lag_s = chance.choice([0.05, 1, 4])
+    await _set_for(seconds, cluster, timer_lag_s=lag_s)
+    await pause(lag_s)
+
+
 async def new_key(cluster: Cluster, chance: random.Random, seconds: float) -> None:
     cluster.payloads.add_key()
 
@@ -163,6 +178,14 @@ async def clock_jump(cluster: Cluster, chance: random.Random, seconds: float) ->
 
 async def slow_store(cluster: Cluster, chance: random.Random, seconds: float) -> None:
     await _set_for(seconds, cluster.store, latency_s=chance.choice([0.01, 0.05, 0.3]))
+
+
+async def stalled_statements(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    """Hold single statements or their answers back, as locks do. Others of the same process overtake them."""
+    share, stall_s = chance.choice([(0.2, 0.02), (0.03, 0.3), (0.01, 3)])
+    with History.current.during("slow_store"):
+        await _set_for(seconds, cluster.store, stalled=share, stall_s=stall_s)
+        await pause(stall_s)
 
 
 async def store_away(cluster: Cluster, chance: random.Random, seconds: float) -> None:
@@ -216,12 +239,12 @@ ON_ANY_STORE: tuple[Cause, ...] = (
         slow_network,
         wrong_worker_clock,
         new_key,
-        *(payloads_away, payloads_missing),
+        *(payloads_away, payloads_missing, stray_requests, late_timers),
     ),
 )
 ON_SIMULATED_STORE: tuple[Cause, ...] = (
     *(wrong_server_clock, clock_jump, slow_store, store_away, overloaded_store, hiccups),
-    *(unknown_commits, lost_wakeups, full_disk, failover),
+    *(unknown_commits, lost_wakeups, full_disk, failover, stalled_statements),
 )
 FAULTS = {each.__name__: each for each in (*ON_ANY_STORE, *ON_SIMULATED_STORE)}
 

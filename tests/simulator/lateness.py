@@ -23,7 +23,7 @@ LATE_S = 3.0
 CLOCK_FAULTS = ("wrong_server_clock", "clock_jump")
 DELAYING_FAULTS = (
     *("kill_server", "freeze_server", "slow_store", "store_away"),
-    *("unknown_commits", "lost_wakeups", "full_disk", "failover"),
+    *("unknown_commits", "lost_wakeups", "full_disk", "failover", "late_timers"),
 )
 RECOVERY_S = 5.0
 

@@ -40,6 +40,8 @@ class Network:
         """Processes that reach no server: their connections are `refused`, or stay `silent`."""
         self.lost_requests = self.lost_answers = 0.0
         self.latency_s = LATENCY_S
+        self.strays = self.stray_s = 0.0
+        """The share of requests that arrive after their connection has broken, and how late at most."""
         self._context = contextvars.Context()
 
     def send(self, callback: Any, *args: Any) -> None:
@@ -81,6 +83,10 @@ class Exchange:
 
     def arrive(self) -> None:
         network = self.network
+        if network.strays and not self.answer.done() and network.random.random() < network.strays:
+            self.break_off()
+            Loop.current.after(network.stray_s * network.random.random(), self.arrive)
+            return
         cut = network.cut.get(self.sender)
         if cut == "silent" or network.random.random() < network.lost_requests:
             return

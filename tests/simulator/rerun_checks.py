@@ -36,7 +36,7 @@ def check_values(outcome: Outcome, history: History) -> None:
 def check_work(outcome: Outcome, history: History) -> None:
     """Nothing is done or called before the step runs again.
 
-    Exceptions: a step that was left unfinished, and a failure just before an error outside of steps.
+    Exceptions: a step that was left unfinished or ran beside it, and a failure just before an error outside of steps.
     """
     for rerun in _reruns(outcome, history):
         if history.counts[rerun.run, "note leaves_behind"] or history.counts[rerun.run, "note fails"]:
@@ -44,7 +44,8 @@ def check_work(outcome: Outcome, history: History) -> None:
         begun = [
             each for each in history.notes["begin"] if each.run == rerun.run and each.epoch > rerun.epoch
         ]
-        if begun and begun[0].name != PIVOT:
+        ended = {each.name: each.t for each in reversed(history.notes["did"]) if each.run == rerun.run}
+        if begun and ended.get(begun[0].name, 0) < ended[PIVOT]:
             history.violate("a rerun repeats an earlier step", begun[0], rerun.run)
         for call in history.called("flow.call") if begun else ():
             command = call.command

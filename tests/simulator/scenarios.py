@@ -125,6 +125,18 @@ def draw(seed: str) -> list[Event]:
         *_at_scale(seed, kinds, items, operations_on_runs),
         *_stepwise(seed, kinds, items),
         *_redone(seed, kinds, items),
+        *_stragglers(seed),
+    ]
+
+
+def _stragglers(seed: str) -> list[Event]:
+    """Return faults that let one part lag behind all others, for a whole scenario. They widen the gaps of races."""
+    chance = random.Random(f"{seed}/stragglers")
+    fault = {"act": "fault", "t": 0, "seconds": SECONDS + 10}
+    return [
+        fault | {"fault": name, "x": chance.randrange(10**6)}
+        for name in ("late_timers", "stray_requests", "stalled_statements")
+        if chance.random() < 0.1
     ]
 
 

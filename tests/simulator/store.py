@@ -6,6 +6,7 @@ takes a moment, so operations of several transactions interleave.
 
 from __future__ import annotations
 
+import asyncio
 import random
 import sqlite3
 from collections import Counter
@@ -48,6 +49,8 @@ class Store:
         self.unknown = 0.0
         """The share of commits whose answer is lost."""
         self.lost_wakeups = 0.0
+        self.stalled = self.stall_s = 0.0
+        """The share of statements and answers that are held back, and for how long at most."""
         self.backdated_at = float("-inf")
         """When a timer was last set to an instant that had passed."""
         self._is_shared = is_shared
@@ -111,6 +114,20 @@ class _Writer(Writer):
         self._foreign_commits = -1
         self._changes = 0
         self._transaction: Any = None
+
+    async def write(self, run: Any, **options: Any) -> Any:
+        await self._stall()
+        reply = await super().write(run, **options)
+        if "abandoned" not in options:  # else a cancel from here on would lose the reply
+            await self._stall()
+        return reply
+
+    async def _stall(self) -> None:
+        store = self._store
+        if self._has_faults and store.stalled and store.random.random() < store.stalled:
+            over = asyncio.Event()  # a sleep would count as a timer of the calling task
+            Loop.current.after(store.stall_s * store.random.random(), over.set)
+            await over.wait()
 
     def post(self, run: Any) -> None:
         with suppress(ResourceExhausted):  # only the simulated SQLite refuses like that

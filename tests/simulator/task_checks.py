@@ -30,6 +30,7 @@ TRANSIENT_NAMES = [each.__name__ for each in TRANSIENT]
 HARMLESS_FAULTS = ("lost_wakeups", "wrong_worker_clock", "new_key", "hiccups")
 UNPINNING_FAULTS = (
     *("freeze_worker", "cut_worker", "kill_server", "freeze_server", "failover", "unknown_commits"),
+    "stray_requests",
     *CLOCK_FAULTS,
 )
 """A live worker may seem dead, or a server may stop or fail between a lease and taking it back."""

@@ -145,7 +145,9 @@ async def test_a_lease_ends_during_the_call(world: World, monkeypatch, verb: str
 
 
 @pytest.mark.parametrize(("verb", "field"), [("spend", "usage"), ("reserve", "amounts")])
-async def test_the_next_lease_begins_during_the_call(world: World, monkeypatch, verb: str, field: str) -> None:
+async def test_the_next_lease_begins_during_the_call(
+    world: World, monkeypatch, verb: str, field: str
+) -> None:
     """A slow copy of a report that has counted does not count again for the next lease."""
     await world.budget.create(budget_id="b", hard={"tokens": 100})
     lease = await world.leased(policy=spending(10))
