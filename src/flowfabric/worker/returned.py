@@ -104,14 +104,14 @@ def _made_for(function: Any) -> TypedDecoder:
     except (NameError, TypeError, AttributeError) as error:
         _LOG.warning("return_type_unknown", function=name_of(function), error=str(error))
         return _ANY
-    return TypedDecoder(_awaited(returned), f"what {name_of(function)} returns")
+    return TypedDecoder(_type_after_await(returned), f"what {name_of(function)} returns")
 
 
-def _awaited(annotation: Any) -> Any:
+def _type_after_await(annotation: Any) -> Any:
     """Return the type of a result after `await`: a plain function may return an awaitable, or either."""
     kind, parts = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
     if kind in (typing.Union, UnionType):
-        members = tuple(map(_awaited, parts))
+        members = tuple(map(_type_after_await, parts))
         return (
             annotation
             if members == parts
