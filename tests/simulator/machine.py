@@ -76,6 +76,7 @@ class Child(Process):
     def _receive(self, message: Any) -> None:
         if isinstance(message, link.Begin):
             self._attempt = Process(self.name)
+            self._attempt.child = self
             self._attempt.start(self._run(message))
         elif self._take is not None:
             self._attempt.context().run(self._take, message)

@@ -397,6 +397,25 @@ def check_undoing(outcome: Outcome, history: History) -> None:
             history.violate("steps are undone in another order", dict(of_run), run)
 
 
+def check_undoing_of_reruns(outcome: Outcome, history: History) -> None:
+    """A rerun that does not succeed either is undone as well: each promise is followed by its undoing."""
+    last_at = {
+        event: {
+            (note.run, note.name): note.t for note in history.notes[event] if not getattr(note, "is_past", 0)
+        }
+        for event in ("promised", "undone")
+    }
+    called_off = {run.info.tags.get(UNDOES_TAG) for run in outcome.runs.values() if run.state == "cancelled"}
+    for (run_id, name), promised_at in last_at["promised"].items():
+        run = outcome.runs.get(run_id)
+        if run is None or run.state == "completed" or not run.info.replay_count or run_id in called_off:
+            continue
+        if outcome.knows_its_steps(run_id) and not _has_failed_with_cause(outcome, history, run_id):
+            has_succeeded = any(each.state.value == "ended_success" for each in run.attempts)
+            if last_at["undone"].get((run_id, name), 0) < promised_at and not has_succeeded:
+                history.violate("a rerun is not undone", name, run_id)
+
+
 def check_undo_calls(outcome: Outcome, history: History) -> None:
     """An undo function gets its stored arguments, and waits for the step's function in a worker that is heard."""
     stored = {(note.run, note.name) for note in history.notes["promised"] if not note.is_past}

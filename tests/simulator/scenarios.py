@@ -10,46 +10,14 @@ from __future__ import annotations
 import json
 import random
 from collections.abc import Iterable
-from typing import Any
 
 from tests.simulator.bounds import SMALL
 from tests.simulator.clients import ON_NAMESPACES, ON_RUNS
-from tests.simulator.cooperating import COOPERATING
+from tests.simulator.drawer import ITEMS, JOINS, SECONDS, Drawer, Event, draw_operation
 from tests.simulator.faults import FAULTS
 from tests.simulator.tasks import BUDGET, OPTIONS, PAID, RENAMED, Item
 
-Event = dict[str, Any]
-
-SECONDS, SUBMISSIONS, WIDE = 40, 16, 9
-JOINS = ("all", "first", "quorum", "outcomes", "chain", "let_run")
-ITEMS = {
-    **{"step": 6, "gather": 1, "race": 2, "first": 1, "sleep": 2, "wait": 2, "inbox": 1},
-    **{"stream": 1, "spend": 1, "fail": 2, "anew": 1, "call": 5},
-    **{"within": 1, "group": 1, "callback": 1, "delay": 1, "progress": 1, "back_off": 1},
-    **{"as_completed": 1, "idle": 1, "again": 2, "collect": 1, "finally": 1, "nested": 2, "change": 2},
-    **{"poll": 1, "outlast": 1, "background": 1, "pool": 1},
-    **dict.fromkeys(COOPERATING, 1),
-    **{"try": 3, "threads": 2, "hold": 2},
-}
-BRANCHING = (
-    *("gather", "first", "within", "group", "series", "as_completed", "collect", "finally"),
-    *("outlast", "background", "pool", *COOPERATING),
-)
-FREQUENT = {
-    "cancel": 5,
-    "rerun": 5,
-    "start_over": 3,
-    "signal": 6,
-    "deadline": 3,
-    "block": 2,
-    "unblock": 2,
-    "revoke": 2,
-    "resume_queue": 2,
-    "await_result": 3,
-    "watch": 3,
-    "review": 4,
-    "save_history": 5,
-}
+SUBMISSIONS, WIDE = 16, 9
 EXPOSED = {"deploy": [*RENAMED], "canary": ["careful", *RENAMED], "lossy_network": ["paid"]}
 """Tasks that a scenario with such a fault has more of."""
 FAULTS_OF_SETUPS = (
@@ -59,8 +27,6 @@ FAULTS_OF_SETUPS = (
     ("large_from", "payloads_missing", 40),
 )
 """A scenario with such a setup has this fault, within so many seconds."""
-MOMENTS = ("start", "start", "end", "end", "end", "did", "begin", "returns", "got", "undoing")
-"""Notes of a task that an operator's action may follow."""
 
 
 def draw(seed: str) -> list[Event]:
@@ -78,7 +44,7 @@ def draw(seed: str) -> list[Event]:
     kinds += PAID * (at_limit != "wait")
     events: list[Event] = []
     for number in range(SUBMISSIONS):
-        drawer = _Drawer(random.Random(f"{seed}/run/{number}"), kinds, items)
+        drawer = Drawer(random.Random(f"{seed}/run/{number}"), kinds, items)
         drawer.is_deep = number % 4 == 3
         submission = drawer.submission(number, namespaces)
         events += [submission, *drawer.actions(submission, operations_on_runs)]
@@ -126,7 +92,58 @@ def draw(seed: str) -> list[Event]:
         *_stepwise(seed, kinds, items),
         *_redone(seed, kinds, items),
         *_stragglers(seed),
+        *_revived(seed, kinds, items),
+        *_crashing(seed, kinds, items),
+        *_scheduling(seed),
     ]
+
+
+def _revived(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
+    """Return a run that is cancelled, undone and rerun, once or twice. Most have begun anew by then."""
+    chance = random.Random(f"{seed}/revived")
+    if chance.random() < 0.6:
+        return []
+    drawer = Drawer(chance, kinds, [each for each in items if each not in ("anew", "change", "fail")])
+
+    def life(prefix: str) -> list[Item]:
+        deed = drawer.item("step", f"{prefix}.deed", 1) | drawer.maybe(
+            1, undo=["before", "after"], local=[0, 1]
+        )
+        deed.pop("unique", None)
+        return chance.sample([deed, *drawer.plan(1, f"{prefix}.")], k=2)
+
+    anew = [drawer.item("anew", "", 0)] * (chance.random() < 0.7)
+    plan = [*life("m0"), *anew, *life("m1"), {"do": "wait", "name": "wait"}]
+    run = {"act": "submit", "id": "v", "namespace": "default", "kind": chance.choice(kinds), "plan": plan}
+    events, at = [run], 0
+    for op in ["cancel", "rerun", "cancel", "rerun"][: chance.randint(2, 4)]:
+        at += chance.randint(1, 12) if op == "cancel" else 16
+        events.append({"act": "operate", "run": "v", "t": at, "ops": [{"op": op, "x": 0}]})
+    return events
+
+
+def _crashing(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
+    """Return a run that kills the process it runs in: a few times, or until it has failed for that."""
+    chance = random.Random(f"{seed}/crashing")
+    if chance.random() < 0.88:
+        return []
+    drawer = Drawer(chance, kinds, items)
+    plan = drawer.plan(1, "m0.")
+    plan.insert(
+        chance.randint(0, len(plan)), {"do": "crash", "name": "crash", "times": chance.choice([1, 2, 9])}
+    )
+    run = {"act": "submit", "id": "c", "namespace": "default", "plan": plan}
+    return [run | drawer.maybe(1, t=range(SECONDS // 2), kind=kinds)]
+
+
+def _scheduling(seed: str) -> list[Event]:
+    """Return a schedule that operators keep changing."""
+    chance = random.Random(f"{seed}/scheduling")
+    if chance.random() < 0.88:
+        return []
+    operations = [f"{verb}_schedule" for verb in ("set", "pause", "resume", "resume", "pause", "delete")]
+    first = _on_namespace(chance, ["set_schedule"], "default") | {"t": 0}
+    return [first, *(_on_namespace(chance, operations, "default") for _ in range(8))]
 
 
 def _stragglers(seed: str) -> list[Event]:
@@ -152,7 +169,7 @@ def _at_scale(seed: str, kinds: list[str], items: list[str], operations: list[st
     if chance.random() < 0.5:
         return events
     events += [{"act": "set_up", "small": group} for group in _some(chance, SMALL, 0.5)]
-    drawer = _Drawer(chance, kinds, items)
+    drawer = Drawer(chance, kinds, items)
     plans = [drawer.plan(2, f"m{member}.")[:1] for member in range(WIDE)]
     wide = {"act": "submit", "id": "w", "namespace": "default", "plan": drawer.plan(2, "")}
     wide |= drawer.maybe(1, t=range(SECONDS), kind=kinds)
@@ -169,7 +186,7 @@ def _stepwise(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
     chance = random.Random(f"{seed}/stepwise")
     if chance.random() < 0.5:
         return []
-    drawer = _Drawer(chance, kinds, items)
+    drawer = Drawer(chance, kinds, items)
     plans = [drawer.plan(2, f"m{member}.") for member in range(4)]
     built = {"act": "build_workflow", "id": "s", "plans": plans, "kind": "retried"}
     built |= drawer.maybe(1, t=range(SECONDS - 10), x=range(10**6)) | drawer.maybe(
@@ -181,7 +198,7 @@ def _stepwise(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
             "act": "operate",
             "run": "s",
             "t": built["t"] + chance.randrange(20),
-            "ops": [_operation(chance, operations)],
+            "ops": [draw_operation(chance, operations)],
         }
         | drawer.maybe(0.5, below=range(10**6))
         for _ in range(chance.randrange(5))
@@ -192,7 +209,7 @@ def _stepwise(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
 def _redone(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
     """Return a run that is rerun from a step."""
     items = [each for each in items if each not in ("anew", "change", "fail", "wait")]
-    drawer = _Drawer(random.Random(f"{seed}/redone"), kinds, items)
+    drawer = Drawer(random.Random(f"{seed}/redone"), kinds, items)
     plans = {"before": drawer.plan(0, ""), "plan": drawer.plan(1, "m0.")}
     plans = json.loads(json.dumps(plans), object_hook=lambda item: {k: item[k] for k in item if k != "undo"})
     return [{"act": "redo", "id": "d", "namespace": "default", "kind": "retried", **plans}]
@@ -276,7 +293,7 @@ def _into_faults(seed: str, faults: list[Event], items: list[str]) -> list[Event
     """Return a call of an exposed task for each of the first faults that have any, made just as the fault begins."""
     events = []
     for number, fault in enumerate([each for each in faults if each["fault"] in EXPOSED][:3]):
-        drawer = _Drawer(random.Random(f"{seed}/exposed/{number}"), EXPOSED[fault["fault"]], items)
+        drawer = Drawer(random.Random(f"{seed}/exposed/{number}"), EXPOSED[fault["fault"]], items)
         call = drawer.item("call", "0", 1)
         if call["kinds"][0] == "paid":
             call["plans"] = [[drawer.item("spend", f"0.{n}", 2) for n in range(3)] for _ in call["plans"]]
@@ -291,27 +308,12 @@ def _into_faults(seed: str, faults: list[Event], items: list[str]) -> list[Event
     return events
 
 
-def _names_in(items: list[Item]) -> list[str]:
-    return [name for each in items for name in (each["name"], *_names_in(each.get("items", [])))]
-
-
-def _named(item: Item) -> Item:
-    """Return an item without the names that follow from its place in the code."""
-    inner = {"items": [*map(_named, item["items"])]} if "items" in item else {}
-    return {key: item[key] for key in item if key not in ("unique", "unnamed")} | inner
-
-
 def _some(chance: random.Random, names: Iterable[str], share: float) -> list[str]:
     return [name for name in names if chance.random() < share] or [chance.choice(list(names))]
 
 
-def _operation(chance: random.Random, names: list[str]) -> dict[str, Any]:
-    (name,) = chance.choices(names, [FREQUENT.get(name, 1) for name in names])
-    return {"op": name, "x": chance.randrange(10**6)}
-
-
 def _on_namespace(chance: random.Random, names: list[str], namespace: str) -> Event:
-    operations = [_operation(chance, names) for _ in range(chance.choice([1, 1, 2]))]
+    operations = [draw_operation(chance, names) for _ in range(chance.choice([1, 1, 2]))]
     return {"act": "operate", "namespace": namespace, "t": chance.randrange(SECONDS), "ops": operations}
 
 
@@ -330,268 +332,3 @@ def _faults(chance: random.Random) -> list[Event]:
             }
         )
     return events
-
-
-class _Drawer:
-    """Draws one submission, and the actions of operators on its run."""
-
-    def __init__(self, chance: random.Random, kinds: list[str], items: list[str]) -> None:
-        self.chance, self.kinds, self.items = chance, kinds, items
-        self.is_deep = False
-        """Branches of any kind have further ones, in three levels."""
-
-    def maybe(self, share: float, **fields: Any) -> dict[str, Any]:
-        """Return fields, each with one of its choices, or none of them."""
-        chosen = {name: self.chance.choice(choices) for name, choices in fields.items()}
-        return chosen if self.chance.random() < share else {}
-
-    def submission(self, number: int, namespaces: list[str]) -> Event:
-        chance = self.chance
-        event = {
-            "act": "submit",
-            "id": f"r{number}",
-            "t": chance.randrange(SECONDS),
-            "namespace": chance.choice(namespaces),
-            "kind": chance.choice(self.kinds),
-            "plan": self.plan(0, ""),
-        }
-        if event["kind"] in PAID:
-            event["plan"].insert(0, self.item("spend", "", 0))
-            if chance.random() < 0.6:  # a branch meets the limit
-                both = self.item(chance.choice(["collect", *BRANCHING]), "p", 0)
-                both["items"][chance.randrange(2)] = self.item("spend", "p.8", 0)
-                both["items"][0] = chance.choice([both["items"][0], self.item("spend", "p.9", 0)])
-                event["plan"].insert(1, both)
-            else:  # the budget changes meanwhile
-                event["plan"].insert(1, self.item(chance.choice(["sleep", "wait"]), "p", 0))
-        if event["kind"] == "trimmed":
-            event["plan"].insert(0, self.item("stream", "", 0))
-        if chance.random() < 0.15:
-            plans = [self.plan(1, f"m{member}.") for member in range(3)]
-            join = chance.choice(JOINS)
-            event |= self.maybe(0.3, is_joined=[1])
-            event |= self.maybe(0.15 * ("quota" not in OPTIONS[event["kind"]]), quota=["gate"])
-            return event | {"act": "submit_workflow", "plans": plans, "join": join}
-        event |= self.maybe(0.5, tenant="ab") | self.maybe(0.2, delay=[1, 3, 8])
-        event |= self.maybe(0.2, priority=[1, 50]) | self.maybe(0.2, fairness_key="xy")
-        if "quota" not in OPTIONS[event["kind"]]:
-            event |= self.maybe(0.1, quota=["gate"])
-        if "paid" in self.kinds and event["kind"] not in PAID:  # such runs wait in lines
-            event |= self.maybe(0.3, budget=["tokens"], estimate=[{"tokens": 1}, {"tokens": 12}])
-        if chance.random() < 0.08:
-            return event | {"act": "submit_many", "plans": [self.plan(2, "m0."), self.plan(2, "m1.")]}
-        return event | self.maybe(0.15, deadline=[2, 5, 10, 20]) | self.maybe(0.1, key=["r0", "r1", "r2"])
-
-    def actions(self, submission: Event, names: list[str]) -> list[Event]:
-        chance, events = self.chance, []
-        steps = [item["name"] for item in submission["plan"]]
-        waits = [name for name in _names_in(submission["plan"]) if name.startswith(("wait", "inbox"))] or [
-            "unheard"
-        ]
-        has_others = "join" in submission or any(
-            name.startswith("call") for name in _names_in(submission["plan"])
-        )
-        for _ in range(chance.randint(0, 4)):
-            operations = [
-                _operation(chance, names) | {"step": chance.choice(steps), "wait": chance.choice(waits)}
-                for _ in range(chance.choice([1, 2, 2, 2, 3]))
-            ]
-            if chance.random() < 0.25:
-                operations = operations[:1] * 2
-            event = {"act": "operate", "run": submission["id"], "ops": operations}
-            event |= self.maybe(0.4 * has_others, below=range(10**6))
-            if chance.random() < 0.6:
-                after = (
-                    chance.choice([0] * 6 + [1, 2, 3, 5, 8, 10]) + chance.choice([0, 1, 2, 4, 8, 20]) / 2_000
-                )
-                event |= {"on": chance.choice(MOMENTS), "nth": chance.choice([1, 1, 1, 2, 3]), "after": after}
-            else:
-                event["t"] = submission["t"] + chance.randint(0, 15)
-            events.append(event)
-        for wait in (name for name in waits if name.startswith("inbox")):
-            messages = [{"op": "signal", "x": chance.randrange(10**6), "wait": wait} for _ in range(2)]
-            events.append(
-                {"act": "operate", "run": submission["id"], "ops": messages, "t": submission["t"] + 2}
-            )
-        for wait in (item["name"] for item in submission["plan"] if "signers" in item):
-            votes = [{"op": "approve", "x": chance.randrange(10**6), "wait": wait} for _ in range(2)]
-            events.append({"act": "operate", "run": submission["id"], "ops": votes, "t": submission["t"] + 2})
-        if submission["kind"] == "trimmed" or '"stream' in json.dumps(submission):
-            follow = {"op": "follow", "x": chance.randrange(10**6)}
-            events.append({"act": "operate", "run": submission["id"], "ops": [follow], "t": submission["t"]})
-        return events
-
-    def plan(self, depth: int, prefix: str) -> list[Item]:
-        names = [name for name in self.items if name != "call" or depth < 2] or ["step"]
-        count = self.chance.randint(1, 4 if depth == 0 else 2)
-        chosen = self.chance.choices(names, [ITEMS[name] for name in names], k=count)
-        items = [self.item(do, f"{prefix}{index}", depth) for index, do in enumerate(chosen)]
-        if self.chance.random() < 0.5 and any(
-            "items" in each for each in items
-        ):  # their choices are replayed
-            items.append({"do": "sleep", "name": f"sleep{prefix}{count}", "seconds": 1})
-        return items
-
-    def item(self, do: str, place: str, depth: int) -> Item:
-        chance, maybe = self.chance, self.maybe
-        item: Item = {"do": do, "name": f"{do}{place}"}
-        match do:
-            case "anew":
-                item |= maybe(0.5, repeats=[1])
-            case "step":
-                item |= maybe(1, seconds=[0, 0, 0, 1, 1, 2, 3, 5]) | maybe(0.1, blocking=[1])
-                item |= maybe(0.4, undo=["before", "after"], local=[0, 1])
-                item |= maybe(0.15, failures=[1, 2], catch=[0, 1])
-                item |= maybe(0.2, retries=[3], backoff=[1, 3], timeout=[None, 2])
-                item |= maybe(
-                    0.3 * ("retries" in item), failures=[1, 4, 5], catch=[0, 1]
-                )  # 4 use up its tries
-                item |= maybe(0.2 * ("failures" in item), leaks=[1])
-                item |= maybe(0.03, is_refused=[1], catch=[0, 1, 1])
-                item |= maybe(0.15 * ("undo" in item), undo_failures=[1, 2])
-                item |= maybe(0.3 * ("undo" not in item), unique=[1])
-                item |= maybe(0.3 * ("unique" not in item), keyed=[1])
-            case _ if do in BRANCHING:
-                inner = ["step"] * 9 + [
-                    "nested",
-                    "idle",
-                    "stream",
-                    "progress",
-                    "fail",
-                    "delay",
-                    "back_off",
-                    "give",
-                ]
-                inner += ["wait", "call", "sleep", "callback", "spend", "inbox"] * (depth < 2)
-                together = (
-                    "collect" if do == "collect" else "gather"
-                )  # a caught `gather` leaves a step behind
-                inner += ["series", "series", "hold", together, "first", "within"] * (
-                    depth == 0 and "." not in place
-                )
-                if self.is_deep and depth == 0 and place.count(".") < 2:
-                    inner += chance.choices([each for each in BRANCHING if each != "gather"], k=12)
-                count = 4 if do in ("pool", "window") else 2
-                item["items"] = [self.item(chance.choice(inner), f"{place}.{n}", depth) for n in range(count)]
-                if do == "background" and chance.random() < 0.5:  # both take numbered names
-                    step = {"do": "step", "unique": 1} | maybe(1, seconds=[0, 1])
-                    own = [item["items"][1], step | {"name": f"step{place}.3"}]
-                    series = {"do": "series", "name": f"series{place}.4", "items": own}
-                    item["items"] = [step | {"name": f"step{place}.2"}, series]
-                item |= maybe(do in ("first", "within", "outlast", *COOPERATING), timeout=[1, 2, 3])
-                item |= maybe(0.5 * (do == "tidy"), by_first=[1])
-                item |= maybe(0.5 * (do == "collect"), in_turn=[1])
-            case "try":
-                inner = self.item(chance.choice([*BRANCHING, "race", "nested"]), f"{place}.0", depth)
-                failing = {"do": "step", "name": f"step{place}.1"} | maybe(
-                    1, seconds=[0, 1, 2], is_refused=[1]
-                )
-                inner["items"][chance.randrange(2)] = failing | maybe(0.3, undo=["before"], local=[0])
-                item["items"] = [inner]
-            case "hold":
-                failing = {"do": "step", "name": f"step{place}.0"} | maybe(1, seconds=[0, 1], failures=[1, 2])
-                inner = ["step", "sleep", "stream", "gather", *["call"] * 6 * (depth < 2)]
-                rest = [_named(self.item(chance.choice(inner), f"{place}.{n}", depth)) for n in (1, 2, 3)]
-                same = {"unnamed": 1, "kinds": [chance.choice(self.kinds)]}
-                for each in rest:
-                    if each.get("how") in ("call", "map") and "undo" not in each:
-                        each.update(same)
-                item["items"] = [failing, *rest]
-            case "threads":
-                inner = ["step"] * 6 + ["nested", "spend", "spend", "stream", "progress"]
-                item["items"] = [self.item(chance.choice(inner), f"{place}.{n}", depth) for n in range(3)]
-                # Only its own thread waits, and threads take numbered names in any order.
-                left_out = ("retries", "backoff", "unique")
-                item["items"] = [
-                    {key: each[key] for key in each if key not in left_out} for each in item["items"]
-                ]
-            case "give":
-                item["value"] = place
-            case "poll":
-                inner = ["sleep", *["call", "call", "wait"] * (depth < 2)]
-                item["items"] = [self.item(chance.choice(inner), f"{place}.0", depth)]
-                item["items"][0].pop("undo", None)
-                item |= maybe(1, timeout=[1, 2])
-            case "nested":
-                inner = {"do": "step"} | maybe(1, seconds=[0, 1, 2])
-                item["items"] = [
-                    inner | {"name": f"step{place}.{n}"} | maybe(0.3, failures=[1], unique=[1])
-                    for n in range(2)
-                ]
-                item |= maybe(0.4, backoff=[0.001, 1], timeout=[None, None, 3]) | maybe(0.3, at_once=[1])
-                if chance.random() < 0.4:
-                    other = chance.choice(["stream", "stream", "progress", "spend", "step", "step", "nested"])
-                    item["items"][chance.randrange(2)] = self.item(other, f"{place}.2", depth)
-                elif chance.random() < 0.2 and depth < 2:
-                    submit = {
-                        "do": "call",
-                        "name": f"call{place}.2",
-                        "how": "submit",
-                        "catch": 0,
-                        "plans": [[]],
-                    }
-                    item["items"][0] = submit | {"kinds": ["simple"]} | maybe(place == "0", unnamed=[1])
-                for each in item["items"]:
-                    each.pop("local", None)  # a stored step does not register it again
-            case "change":
-                inner = ["step"] * 4 + ["wait", "call", "sleep", "callback", "nested"] * (depth < 2)
-                item["items"] = [
-                    _named(self.item(chance.choice(inner), f"{place}.{n}", depth)) for n in range(2)
-                ]
-                item |= maybe(1, how=["add", "remove", "swap", "join", "split"])
-                for each in item["items"]:
-                    each.pop("local", None)  # changed code may not find it
-            case "again":
-                inner = ["step", "nested", *["call", "call", "wait", "sleep", "inbox"] * (depth < 2)]
-                item |= {"items": [self.item(chance.choice(inner), f"{place}.0", depth)]}
-                item["items"][0].pop("unique", None)
-                item |= maybe(1, timeout=[1, 2])
-                if item["items"][0]["do"] == "step":
-                    item["items"][0] |= maybe(0.5, failures=[1, 2], catch=[0], retries=[3], backoff=[1, 3])
-                if item["items"][0]["do"] == "call" and item["timeout"] == 1:
-                    item["items"][0]["plans"][0] = []  # it has ended when it is made again
-                if (first := item["items"][0]).get("unnamed") and chance.random() < 0.6:
-                    plans = [self.plan(depth + 1, f"{place}.1.{n}.") for n in range(len(first["plans"]))]
-                    item["items"].append(first | {"name": f"call{place}.1", "plans": plans})
-            case "race":
-                item["items"] = [
-                    {"do": "step", "name": f"race{place}.{n}", "catch": 1}
-                    | maybe(1, seconds=[0, 0, 1, 1, 2, 3, 5])
-                    for n in range(3)
-                ]
-                if depth < 2 and chance.random() < 0.3:
-                    item["items"][0] = self.item("call", f"{place}.0", depth) | {"catch": 1}
-                item |= maybe(1, first=[0, 1]) | maybe(0.6, timeout=[1, 2, 3])
-            case "callback":
-                item |= maybe(1, seconds=[0, 0, 1, 3], timeout=[2, 10])
-            case "sleep" | "delay" | "back_off" | "idle":
-                item |= maybe(0.4 * (do == "delay"), for_calls=[1])
-                item |= maybe(1, seconds=[1, 2, 3, 5])
-            case "wait":
-                item |= maybe(0.3, signers=[2]) | maybe(0.5, links=[1]) | maybe(0.6, timeout=[1, 2, 5, 10])
-            case "inbox":
-                item |= maybe(1, count=[1, 2, 3], timeout=[2, 5, 10])
-                item |= maybe(0.3 * ("." not in place), anew=[1])
-            case "stream":
-                item |= maybe(1, count=[1, 2, 5, 9], flush=[0, 1])
-            case "spend":
-                item |= maybe(1, tokens=[1, 3, 6, 12], seconds=[0, 1]) | maybe(0.4, reserve=[2, 5, 12])
-                item |= maybe(0.5, catch=[1])
-                item |= maybe(0.1, tokens=[BUDGET + 1])
-                item |= {"unique": 1} if item.get("reserve", 0) > 2 else {}
-            case "fail":
-                item |= maybe(0.6, times=[1, 2])
-            case "call":
-                item |= maybe(1, how=["call", "call", "map", "race", "submit", "workflow"], catch=[0, 1])
-                count = chance.randint(1, 3) if item["how"] in ("map", "workflow") else 1
-                item["kinds"] = chance.choices(self.kinds, k=2 if item["how"] == "race" else 1)
-                item["plans"] = [self.plan(depth + 1, f"{place}.{n}.") for n in range(count)]
-                item |= maybe(0.3 * (item["how"] == "workflow"), first=[1])
-                is_renamed = item["kinds"][0] in RENAMED
-                item |= maybe((0.9 if is_renamed else 0.5) * (item["how"] != "submit"), unnamed=[1])
-                item |= maybe(
-                    0.3 * (item["how"] == "call" and "unnamed" not in item), undo=["after"], seconds=[1]
-                )
-                if is_renamed:  # so that a deploy finds it under way
-                    item["plans"][0].append({"do": "sleep", "name": f"sleep{place}.last", "seconds": 8})
-        return item

@@ -28,8 +28,9 @@ from flowfabric.contract.errors import Corrupt
 from flowfabric.contract.policies import StreamPolicy
 from tests.simulator.branching import Item, cut
 from tests.simulator.cooperating import COOPERATING, Cooperating
-from tests.simulator.history import History
-from tests.simulator.loop import Thread, blocking, now, pause
+from tests.simulator.history import Fault, History
+from tests.simulator.loop import PROCESS, Thread, blocking, now, pause
+from tests.simulator.machine import Machine
 
 MAX_RUNNING = {"capped": 2, "tenant": 1, "gated": 2, "threaded": 3}
 RATE, RATE_WINDOW_S = 2, 5
@@ -515,6 +516,18 @@ class Interpreter(Cooperating):
             if not self.is_plain and asyncio.current_task() is not self.ctx._run.own_task:
                 self.note("fails")
             raise ConnectionError("not yet")
+
+    async def do_crash(self, item: Item) -> None:
+        """Kill the worker, or the child process. An undoing's replay does not, or nothing would be undone."""
+        history, process = History.current, PROCESS.get()
+        if not self.ctx._run.is_past and history.count(self.ctx.execution_id, item["name"]) <= item["times"]:
+            if isinstance(process, Machine):
+                faults = ["kill_worker", *["kill_server"] * process.is_embedded]
+            else:
+                faults, process = ["kill_children"], process.child
+            history.faults += [Fault(name, now(), now()) for name in faults]
+            process.die()
+            await pause(1)
 
     async def do_anew(self, item: Item) -> None:
         if self.life == 0:
