@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from flowfabric.contract import limits
-from flowfabric.rules.due_between import is_flow, keeps_children
+from flowfabric.rules.due_between import is_flow, is_kept, keeps_children
 from flowfabric.rules.view import Subject, View
 
 
@@ -48,6 +48,7 @@ def _to_undo_until_ms(view: View, subject: Subject, parent: Subject) -> int:
         if caller is None or not keeps_children(above) or (below.relations.outlives and above.has_succeeded):
             return 0
         below, above = above, caller
-    if not above.is_ended or above.relations.undoing:
+    # Only the release of a kept parent releases its children. The task above may have changed since it came.
+    if (not above.is_ended or above.relations.undoing) and is_kept(parent):
         return limits.TIMESTAMP_MAX_MS
     return view.now_ms + max(limits.RETENTION_TO_UNDO_MS, _retention_ms(above))  # its undoing may be rerun
