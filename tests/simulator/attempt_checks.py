@@ -174,6 +174,21 @@ def check_claims(outcome: Outcome, history: History) -> None:
                 history.violate("a paused queue gives out a run", (at, pauses), lease.execution_id)
 
 
+def check_blocks(outcome: Outcome, history: History) -> None:
+    """A blocked run gets no lease until it is unblocked, or has ended and is rerun."""
+    for call in history.called("execution.block") if outcome.has_all_writes else ():
+        run = call.command.execution_id
+        unblocked = [
+            at
+            for at, name, each in history.requests
+            if name == "execution.unblock" and each.execution_id == run
+        ]
+        until = min(unblocked, default=NEVER)
+        is_leased = any(call.ended + 0.002 < at < until for at in outcome.leased_at[run].values())
+        if is_leased and call.is_ok and outcome.is_lease_time_exact and not outcome.was_rerun(run):
+            history.violate("a blocked run is leased", call, run)
+
+
 def _pauses(history: History) -> list[tuple[float, float]]:
     """Return the times in which the default queue was paused for certain."""
     ended = {id(call.command): call.ended for call in history.called("lane.set_state")}

@@ -270,7 +270,7 @@ class Clients:
                 return
             await pause(event["after"])
         if "below" in event:
-            await try_once(operator.descend(random.Random(event["below"])))
+            await try_once(operator.descend(random.Random(event["below"]), to_any="to_any" in event))
         actions = (getattr(operator, op["op"])(random.Random(op["x"]), op) for op in event["ops"])
         await asyncio.gather(*map(try_once, actions))
 
@@ -281,13 +281,14 @@ class RunOperator:
     def __init__(self, client: Client, run: Any) -> None:
         self.client, self.stores, self.run, self.id = client, client.stores, run, run.id
 
-    async def descend(self, chance: random.Random) -> None:
-        """Turn to a task that the run has called, or to a member of the workflow."""
+    async def descend(self, chance: random.Random, *, to_any: bool) -> None:
+        """Turn to a task that the run has called, or to a member of the workflow; `to_any`: also to inner workflows."""
         above = self.id
         while members := await read_members(self.stores, above):
             found = chance.choice(members).execution
             above = found.execution_id
-            if found.lane != FLOW_LANE and UNDOES_TAG not in found.tags:
+            is_shown = found.lane != FLOW_LANE or (to_any and found.kind == "workflow")
+            if is_shown and UNDOES_TAG not in found.tags:
                 self.run, self.id = self.client.run(above), above
                 if chance.random() < 0.6:
                     return

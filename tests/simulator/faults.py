@@ -74,7 +74,13 @@ async def stop_worker(cluster: Cluster, chance: random.Random, seconds: float) -
 
 
 def _drain(machine: Any) -> None:
-    Loop.current.call_soon(lambda: machine.worker.request_stop(), context=machine.context())  # noqa: PLW0108 -- it may not exist yet
+    def stop() -> None:
+        if machine.worker is None:  # it is still connecting
+            machine.die()
+        else:
+            machine.worker.request_stop()
+
+    Loop.current.call_soon(stop, context=machine.context())
 
 
 async def freeze_worker(cluster: Cluster, chance: random.Random, seconds: float) -> None:

@@ -91,11 +91,34 @@ def draw(seed: str) -> list[Event]:
         *_at_scale(seed, kinds, items, operations_on_runs),
         *_stepwise(seed, kinds, items),
         *_redone(seed, kinds, items),
-        *_stragglers(seed),
+        *_stragglers(seed, kinds, items),
         *_revived(seed, kinds, items),
         *_crashing(seed, kinds, items),
         *_scheduling(seed),
+        *_hammered(seed, kinds, items),
     ]
+
+
+def _hammered(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
+    """Return a tree of calls or a workflow, on whose parts operators act again and again."""
+    chance = random.Random(f"{seed}/hammered")
+    if chance.random() < 0.7:
+        return []
+    drawer = Drawer(chance, kinds, [*items, "call", "wait"])
+    run = {"act": "submit", "id": "h", "namespace": "default", "kind": "retried", "plan": drawer.plan(1, "")}
+    run["plan"].insert(0, drawer.item("call", "h", 0))
+    if chance.random() < 0.5:
+        plans = [drawer.plan(1, f"m{member}.") for member in range(3)]
+        run |= {"act": "submit_workflow", "plans": plans, "join": chance.choice(JOINS)}
+    others = [each for each in ON_RUNS if each not in ("follow", "await_result", "rerun_from")]
+    names = ["rerun", chance.choice(["cancel", "cancel_workflow", "fail"]), *chance.sample(others, 3)]
+    actions = (
+        {"act": "operate", "run": "h", "ops": [draw_operation(chance, names) | {"wait": "unheard"}]}
+        | drawer.maybe(1, t=range(24))
+        | drawer.maybe(0.7, below=range(10**6), to_any=[1])
+        for _ in range(30)
+    )
+    return [run, *actions]
 
 
 def _revived(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
@@ -146,15 +169,23 @@ def _scheduling(seed: str) -> list[Event]:
     return [first, *(_on_namespace(chance, operations, "default") for _ in range(8))]
 
 
-def _stragglers(seed: str) -> list[Event]:
+def _stragglers(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
     """Return faults that let one part lag behind all others, for a whole scenario. They widen the gaps of races."""
     chance = random.Random(f"{seed}/stragglers")
     fault = {"act": "fault", "t": 0, "seconds": SECONDS + 10}
-    return [
+    events = [
         fault | {"fault": name, "x": chance.randrange(10**6)}
         for name in ("late_timers", "stray_requests", "stalled_statements")
         if chance.random() < 0.1
     ]
+    if any(each["fault"] == "late_timers" for each in events):  # members give up their last leases
+        drawer, slow = Drawer(chance, kinds, items), {"do": "step", "name": "step", "seconds": 2}
+        lasts = ["callback", *chance.choices(["callback", "wait", "delay", "fail", "sleep"], k=2)]
+        plans = [[slow, drawer.item(do, "", 1), *drawer.plan(2, "m.")] for do in lasts]
+        flow = {"act": "submit_workflow", "id": "l", "namespace": "default", "kind": "retried", "plan": []}
+        cancel = {"act": "operate", "run": "l", "t": 1, "ops": [draw_operation(chance, ["cancel_workflow"])]}
+        events += [flow | {"plans": plans, "join": "all"}, cancel]
+    return events
 
 
 def _at_scale(seed: str, kinds: list[str], items: list[str], operations: list[str]) -> list[Event]:
