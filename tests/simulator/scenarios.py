@@ -234,7 +234,12 @@ def _stepwise(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
         | drawer.maybe(0.5, below=range(10**6))
         for _ in range(chance.randrange(5))
     )
-    return [built, *actions]
+    events = [built, *actions]
+    if "keep_ms" in built and len(events) < 3:  # one member has ended, and another outlasts its retention
+        plans[0], plans[1] = [], [{"do": "step", "name": "step", "seconds": 9}]
+        again = {"act": "operate", "run": "s", "t": built["t"] + 8}
+        events.append(again | {"ops": [draw_operation(chance, ["start_over"])]})
+    return events
 
 
 def _redone(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
