@@ -225,10 +225,12 @@ async def _of_holder(
         for kind in (DocumentKind.LIMIT, DocumentKind.STANDING)
     }
     wanted = (holder_key(command.execution_id), *wants)
+    lease_epoch = command.fence.lease_epoch if command.fence is not None else None
+    assert lease_epoch is not None, "the lease was checked"
 
     def count_for_this_lease(book: Book) -> tuple[UsageApplied | HardBreach | None, bool]:
         holder = book.holder(command.execution_id)
-        is_own = holder is not None and holder.lease_epoch <= command.fence.lease_epoch
+        is_own = holder is not None and holder.lease_epoch <= lease_epoch
         return rule(book) if is_own else None, holder is not None
 
     outcome, is_held = await admission.book.decide(count_for_this_lease, wanted)
