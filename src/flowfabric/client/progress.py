@@ -15,7 +15,7 @@ LINE_EVERY_S: Final = 5.0
 
 
 @contextmanager
-def show_progress(progress: bool | Report | None, title: str, total: int) -> Generator[Report]:
+def shown(progress: bool | Report | None, title: str, total: int) -> Generator[Report]:
     """Hand out what to call as items are done.
 
     True shows progress on standard error, a function gets every report, False and None show nothing.
