@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, ClassVar, TypeVar
 
-Error = TypeVar("Error", bound=Exception)
+Raised = TypeVar("Raised", bound=Exception)
 Detail = str | int | float | bool | None | list[str]
 
 
@@ -43,7 +43,7 @@ def _rebuild(kind: type[FlowFabricError], message: str, details: dict[str, Detai
     return kind(message, **details)
 
 
-def own_copy(error: Error) -> Error:
+def own_copy(error: Raised) -> Raised:
     """Copy an error for one of the callers of a shared call, so that each has its own traceback.
 
     Foreign errors, which may not know how to be copied, are shared.

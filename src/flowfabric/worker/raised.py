@@ -19,7 +19,7 @@ from flowfabric.contract import limits
 _FOR: Final = "_flowfabric_failed"
 
 
-class OriginalError(msgspec.Struct, frozen=True, array_like=True):
+class Raised(msgspec.Struct, frozen=True, array_like=True):
     """An exception: its fields as far as they are plain JSON, and how to make it again if all of it is."""
 
     fields: dict[str, Any] = {}
@@ -41,25 +41,25 @@ class OriginalError(msgspec.Struct, frozen=True, array_like=True):
         return {name: self.restore(name, value) for name, value in self.fields.items()}
 
 
-NOTHING: Final = OriginalError()
+NOTHING: Final = Raised()
 
 
-def raised_by(error: BaseException) -> OriginalError:
+def raised_by(error: BaseException) -> Raised:
     """Describe an exception; it can be made again only if it is the same then."""
     own = {name: value for name, value in vars(error).items() if name not in (_FOR, "__notes__")}
     args = _args_of(error)
     enums = {
         str(at): _name_type(each) for at, each in (*own.items(), *enumerate(args)) if isinstance(each, Enum)
     }
-    found = OriginalError({name: value for name, value in own.items() if _is_plain(value)}, enums=enums)
+    found = Raised({name: value for name, value in own.items() if _is_plain(value)}, enums=enums)
     if all(name in found.fields or name.startswith("_") for name in own) and _is_plain(list(args)):
-        whole = OriginalError(found.fields, _name_type(error), args, enums)
+        whole = Raised(found.fields, _name_type(error), args, enums)
         if _says_the_same(make(whole), error):
             found = whole
     return found if len(msgspec.json.encode(found)) <= limits.RAISED_BYTES_MAX else NOTHING
 
 
-def make(raised: OriginalError) -> Exception | None:
+def make(raised: Raised) -> Exception | None:
     """Make an exception again, or return None if that is not possible here."""
     if (found := _find_type(raised.kind, Exception)) is None:
         return None
