@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import pytest
+
+from flowfabric.contract.conditions import Single
 from flowfabric.contract.errors import QuotaNotFound
 from flowfabric.contract.limit import KindQuota
 from tests.conformance.world import World, payload, policy
@@ -25,3 +28,14 @@ async def test_who_has_the_slots(world: World) -> None:
     assert (found.running, found.started, found.holders) == (0, 3, ())
     world.clock.advance(61_000)
     assert (await world.quota.describe(quota_id="kind:k")).started == 0
+
+
+@pytest.mark.parametrize("is_answered", [False, True])
+async def test_a_slot_is_taken_for_as_long_as_the_lease_lasts(world: World, is_answered: bool) -> None:
+    """A wait that is answered already ends neither."""
+    lease = await world.leased(policy=policy(quota=KindQuota(max_running=1)))
+    if is_answered:
+        await world.signal.send(lease.execution_id, key="go")
+    await world.suspension.suspend(lease, condition=Single(waitpoint="go"))
+    assert await world.state(lease.execution_id) == ("active" if is_answered else "suspended")
+    assert (await world.quota.describe(quota_id="kind:k")).running == is_answered
