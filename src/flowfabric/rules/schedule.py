@@ -27,7 +27,7 @@ from flowfabric.contract.errors import (
 )
 from flowfabric.contract.execution import ExecutionCreate
 from flowfabric.contract.flow_graph import member_id
-from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.ids import ExecutionId, Kind
 from flowfabric.contract.manifest import Scope
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.relations import pack_uuid, unpack_id
@@ -42,6 +42,7 @@ from flowfabric.contract.schedule import (
     ScheduleList,
     SchedulePage,
     SchedulePause,
+    SchedulePublish,
     ScheduleResume,
     ScheduleRun,
     ScheduleSet,
@@ -83,11 +84,11 @@ def _the(view: View, execution_id: ExecutionId) -> tuple[Subject, Plan]:
 
 
 def put(
-    view: View, registry_id: ExecutionId, command: ScheduleSet, formerly: Sequence[str] = ()
+    view: View, registry_id: ExecutionId, command: ScheduleSet, published: SchedulePublish | None = None
 ) -> ScheduleStands:
     """Create a schedule, or change what it says; it stays paused if it was.
 
-    A new schedule takes over from a published one that has a name of `formerly`.
+    A schedule that is `published` takes the place of the one that its task has under another name.
 
     Refuses: `execution_not_found` while one of its executions has not been created.
     """
@@ -97,7 +98,10 @@ def put(
     if carrier is None or registry is None:
         raise ExecutionNotFound
     says = ScheduleDefinition(**{name: getattr(command, name) for name in _SAID})
-    plan = plan_of(view, carrier) or _take_over(view, registry, carrier, command.name, formerly)
+    plan = plan_of(view, carrier)
+    for other in _other_names(view, registry, command, published) if published is not None else ():
+        plan = plan or _take_over(view, registry, carrier, command.name, other)
+        delete(view, registry_id, other)
     if plan is None:
         if ordered_names.count(view, registry) >= limits.SCHEDULES_MAX:
             raise ScheduleLimitExceeded(limit=limits.SCHEDULES_MAX)
@@ -122,18 +126,35 @@ def put(
     return ScheduleStands(status=status, schedule=info(view, carrier, plan))
 
 
-def _take_over(
-    view: View, registry: Subject, carrier: Subject, name: str, formerly: Sequence[str]
-) -> Plan | None:
-    """Move a renamed task's schedule to its new carrier, in one decision: no instant gets two runs, or none."""
-    for former_name in select_published(view, registry.id, formerly)[:1]:
-        former, plan = _the(view, carrier_id(registry.id, former_name))
-        for run in live_runs(view, former, plan):
-            run.relate(schedule=carrier.id)
-        delete(view, registry.id, former_name)
-        ordered_names.add(view, registry, name)
-        return plan
-    return None
+def _other_names(
+    view: View, registry: Subject, command: ScheduleSet, published: SchedulePublish
+) -> list[str]:
+    """Return the schedules that other versions of the code have published for the same task, and note its renaming.
+
+    Former code knows nothing of the later name, so the registry keeps that for each former one.
+    """
+    names = [former for former, kind in published.renamed.items() if kind == command.kind]
+    for former in names:
+        if view.document(registry, _later_key(former)) != command.name.encode():
+            registry.store(_later_key(former), command.name.encode())
+    if (later := view.document(registry, _later_key(command.name))) is not None:
+        registry.remove(_later_key(command.name))
+        if later.decode() not in published.kinds:  # else the former name is another task's now
+            names.append(Kind(later.decode()))
+    return select_published(view, registry.id, names)
+
+
+def _later_key(name: str) -> DocumentKey:
+    return DocumentKind.SCHEDULE, f"after {name}"
+
+
+def _take_over(view: View, registry: Subject, carrier: Subject, name: str, other: str) -> Plan:
+    """Move a renamed task's schedule to another carrier, in one decision: no instant gets two runs, or none."""
+    former, plan = _the(view, carrier_id(registry.id, other))
+    for run in live_runs(view, former, plan):
+        run.relate(schedule=carrier.id)
+    ordered_names.add(view, registry, name)
+    return plan
 
 
 def _input(view: View, carrier: Subject) -> Payload:

@@ -80,6 +80,40 @@ async def test_a_run_from_before_a_renaming_is_waited_for(world: World) -> None:
     assert (await runs(world, "a"), await runs(world, "b")) == (["09:00 completed"], ["10:00 waiting"])
 
 
+FORMER = {"publisher": "app", "kinds": ("a",), "schedules": (said("a"),)}
+LATER = {"publisher": "app", "kinds": ("a", "b"), "schedules": (said("b"),), "renamed": {"a": "b"}}
+
+
+@pytest.mark.parametrize("order", ["ba", "aba", "abab", "bbaa"])
+async def test_former_and_later_code_share_one_schedule(world: World, order: str) -> None:
+    """The code that has started last names it, as in a canary or a rollback. Its pause stays."""
+    for number, name in enumerate(order):
+        await world.schedule.publish(**(FORMER if name == "a" else LATER))
+        if not number:
+            await world.schedule.pause(name=name, actor="ada")
+        found = (await world.schedule.list()).schedules
+        assert [(each.name, each.kind, each.paused_by) for each in found] == [(name, name, "ada")]
+
+
+async def test_former_and_later_code_start_at_once(world: World) -> None:
+    """Each time has one run, whichever of them is faster."""
+    for hour in range(1, 4):
+        await world.race(
+            *(world.schedule.publish(**each) for each in (LATER, FORMER, LATER, FORMER)[hour - 1 :])
+        )
+        await world.advance(HOUR_MS)
+        await finish(world, await take(world))
+        assert len(await runs(world, "a") + await runs(world, "b")) == hour
+
+
+async def test_a_former_name_is_used_for_another_task(world: World) -> None:
+    """Code that has both tasks gets both schedules."""
+    await world.schedule.publish(**LATER)
+    both = await world.schedule.publish(publisher="app", kinds=("a", "b"), schedules=(said("a"), said("b")))
+    assert both.created == ("a",)
+    assert [each.name for each in (await world.schedule.list()).schedules] == ["a", "b"]
+
+
 async def test_an_operators_schedule_is_not_renamed(world: World) -> None:
     """A schedule that only shares the former name stays."""
     await schedule(world, "a")
