@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-import traceback
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -16,10 +15,7 @@ from flowfabric.client.facade import Client
 from flowfabric.contract import budget, execution, quota, worker
 from flowfabric.contract.errors import (
     ExecutionNotTerminal,
-    FlowFabricError,
     OutcomeUnknown,
-    ResourceExhausted,
-    Unavailable,
 )
 from flowfabric.contract.execution_changes import (
     ExecutionBlock,
@@ -29,6 +25,7 @@ from flowfabric.contract.execution_changes import (
 )
 from flowfabric.contract.execution_lists import REPLAYED, ExecutionChangeMany
 from flowfabric.contract.flow import FlowCancel, FlowDescribe
+from flowfabric.contract.ids import mint_execution_id
 from flowfabric.contract.lane import LaneSetState
 from flowfabric.contract.lease import LeaseRevoke
 from flowfabric.contract.payloads import Payload
@@ -39,40 +36,18 @@ from flowfabric.contract.versions import VersionRetire
 from flowfabric.payloads.settings import with_codec
 from flowfabric.worker.history import read_history
 from flowfabric.worker.journal import read_members
-from tests.simulator import reviewing, tasks
+from tests.simulator import reviewing, scripted, tasks
 from tests.simulator.cluster import Cluster
 from tests.simulator.history import History
 from tests.simulator.loop import Loop, Process, now, pause
 from tests.simulator.network import Stores
+from tests.simulator.persisting import persist, try_once
 from tests.simulator.rerun_checks import PIVOT
 from tests.simulator.stepwise import Builder
 
 BY_OPERATOR = "by an operator"
 PATIENCE_S = 30
 """How long an operator waits for a moment in a run, or follows its stream."""
-
-
-async def try_once(work: Awaitable[Any]) -> Any:
-    """Return the result of a call, or None if it is refused or fails."""
-    try:
-        return await work
-    except FlowFabricError:
-        return None
-    except Exception:
-        History.current.violate("a client raises a foreign error", traceback.format_exc())
-        return None
-
-
-async def persist(call: Callable[[], Awaitable[Any]]) -> Any:
-    """Repeat a call until a server answers. Return its result, or None if it is refused."""
-
-    async def repeat() -> Any:
-        while True:
-            with contextlib.suppress(Unavailable, ResourceExhausted):
-                return await call()
-            await pause(0.5)
-
-    return await try_once(repeat())
 
 
 def _task_of(event: dict[str, Any]) -> Any:
@@ -207,13 +182,20 @@ class Clients:
                     return
 
     async def _build_workflow(self, event: dict[str, Any]) -> None:
-        builder = Builder(client := self.of["default"], event, persist)
+        builder = Builder(client := self.of["default"], event)
         self.builders.append(builder)
         await builder.open()
         self._runs[event["id"]].set_result((client, client.run(builder.flow)))
         await builder.fill()
         if "keep_ms" in event:
             await builder.watch()
+
+    async def _submit_script(self, event: dict[str, Any]) -> None:
+        client = self.of["default"]
+        run = mint_execution_id((await persist(client.stores.capabilities)).partitions)
+        store = client.stores.flow if len(event["scripts"]) > 1 else client.stores.execution
+        is_created = await persist(partial(store.create, scripted.command_of(event, run)))
+        self._runs[event["id"]].set_result(is_created and (client, client.run(run)))
 
     async def _send(self, event: dict[str, Any], submit: Callable[[Client], Awaitable[Any]]) -> None:
         client, began = self.of[event["namespace"]], now()

@@ -18,7 +18,7 @@ LEASES_IN_VAIN_MAX = 100
 QUOTAS = {"gate", *(f"kind:{kind}" for kind in ("capped", "tenant", "threaded", "rated", "run_rated"))}
 
 
-def _lease_span(outcome: Outcome, note: Any) -> tuple[float, float] | None:
+def lease_span(outcome: Outcome, note: Any) -> tuple[float, float] | None:
     """Return when the lease under which a task started began and ended, as the store has it."""
     began = None
     for event in outcome.runs[note.run].lease_events if note.run in outcome.runs else ():
@@ -32,15 +32,11 @@ def _lease_span(outcome: Outcome, note: Any) -> tuple[float, float] | None:
     return None if began is None else (began, NEVER)
 
 
-def _is_exact(outcome: Outcome) -> bool:
-    return outcome.is_clock_steady and outcome.has_all_writes
-
-
 def _starts(outcome: Outcome, history: History) -> Iterator[tuple[Any, float, float]]:
     """Yield each start of a task under a live lease, when that was granted, and when task or lease ended."""
     ended_at = {(note.run, note.start): note.t for note in history.notes["end"]}
-    for note in history.notes["start"] if _is_exact(outcome) else ():
-        if not note.is_past and (span := _lease_span(outcome, note)) is not None and note.t <= span[1]:
+    for note in history.notes["start"] if outcome.is_exact else ():
+        if not note.is_past and (span := lease_span(outcome, note)) is not None and note.t <= span[1]:
             yield (
                 note,
                 span[0],
@@ -56,7 +52,7 @@ def _quotas_of(outcome: Outcome, history: History, note: Any) -> set[str]:
     return {f"kind:{note.kind}", *["gate"] * has_gate}
 
 
-def _find_too_many(spans: list[tuple[float, float, str]], most: int) -> Any:
+def find_too_many(spans: list[tuple[float, float, str]], most: int) -> Any:
     running = set()
     changes = [each for began, end, run in spans if end > began for each in ((began, 1, run), (end, 0, run))]
     for at, starts, run in sorted(changes):
@@ -96,7 +92,7 @@ def check_max_running(outcome: Outcome, history: History) -> None:
         for name, value in sorted(groups):
             spans[name, value, note.namespace].append((note.t, end, note.run))
     for (name, _, _), of_group in spans.items():
-        if name in most and (found := _find_too_many(of_group, most[name])):
+        if name in most and (found := find_too_many(of_group, most[name])):
             history.violate(f"more run at once than a quota allows: {name}", found)
 
 
@@ -180,7 +176,7 @@ def check_budgets(outcome: Outcome, history: History) -> None:
             if (
                 note.kind in tasks.PAID
                 and note.start == 1
-                and (span := _lease_span(outcome, note)) is not None
+                and (span := lease_span(outcome, note)) is not None
             ):
                 hard = max(
                     [tasks.BUDGET, *(command.hard["tokens"] for at, command in changes if at <= note.t)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -14,11 +15,12 @@ from flowfabric.contract.attempt import AttemptList
 from flowfabric.contract.budget import BudgetList, BudgetListUsage
 from flowfabric.contract.errors import ExecutionNotFound
 from flowfabric.contract.execution import ExecutionList, ExecutionReadResult
-from flowfabric.contract.lease import LeaseHistory, LeasesClaimed
+from flowfabric.contract.lease import LeaseHistory, LeasesClaimed, LeaseTaken
 from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG
 from flowfabric.contract.states import TERMINAL_STATES
-from flowfabric.contract.stream import ATTEMPT_STARTED
+from flowfabric.contract.stream import ATTEMPT_STARTED, StreamReadSummary, Summary
 from flowfabric.payloads.settings import with_codec
+from tests.simulator import scripted
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS
 from tests.simulator.loop import Loop
@@ -38,6 +40,8 @@ class Run:
     """The frames that count in the end, as a page shows them."""
     lines: list[Any]
     """Likewise."""
+    summaries: dict[int, Any]
+    """By attempt."""
 
     @property
     def state(self) -> str:
@@ -45,8 +49,8 @@ class Run:
 
     @property
     def is_of_task(self) -> bool:
-        """Whether it runs a task function: it is no workflow, and does not undo another run."""
-        return self.info.lane != FLOW_LANE and UNDOES_TAG not in self.info.tags
+        """Whether it runs a task function: it is no workflow or script, and does not undo another run."""
+        return self.info.lane not in (FLOW_LANE, scripted.QUEUE) and UNDOES_TAG not in self.info.tags
 
 
 class Outcome:
@@ -61,11 +65,12 @@ class Outcome:
         self.is_clock_steady = not history.had(*CLOCK_FAULTS)
         self.is_lease_time_exact = self.is_clock_steady and not has_own_clock
         self.has_all_writes = not history.had("failover")
+        self.is_exact = self.is_clock_steady and self.has_all_writes
         self.leased_at: dict[str, dict[int, float]] = defaultdict(dict)
         """By run and epoch: an instant by which the store had granted the lease."""
         self._leased_as_rerun: set[str] = set()
-        for call in history.called("lease.claim"):
-            for lease in call.reply.leases if isinstance(call.reply, LeasesClaimed) else ():
+        for call in history.called("lease.claim", "lease.claim_granted"):
+            for lease in _leases_of(call.reply):
                 granted_at = self.seconds(lease.lease_expires_at_ms - lease.lease_ttl_ms) + 0.001
                 at = min(granted_at, call.ended) if self.is_lease_time_exact else call.ended
                 self.leased_at[lease.execution_id].setdefault(lease.lease_epoch, at)
@@ -96,6 +101,10 @@ class Outcome:
             return self.runs[run].info.replay_count > 0
         return bool(self._restarted) or self._any_restarted or run in self._leased_as_rerun
 
+    def was_reopened(self, run: Run) -> bool:
+        """Whether a run is a member, and the rerun of another one may have held it back."""
+        return run.info.flow_id is not None and (bool(self._restarted) or self._any_restarted)
+
     def may_be_forgotten(self, run: str) -> bool:
         """Whether a failover may have lost some of a run's history."""
         if self.has_all_writes:
@@ -124,6 +133,16 @@ class Outcome:
         while run in self.runs:
             yield self.runs[run]
             run = self.runs[run].info.flow_id
+
+
+def _leases_of(reply: Any) -> Any:
+    return (
+        reply.leases
+        if isinstance(reply, LeasesClaimed)
+        else [reply.lease]
+        if isinstance(reply, LeaseTaken)
+        else ()
+    )
 
 
 async def list_runs(backend: Any, lanes: tuple[Any, ...] = (None, FLOW_LANE)) -> list[Any]:
@@ -159,9 +178,19 @@ async def _lines(backend: Any, run: str) -> list[Any]:
     return [line async for line in Client(backend).run(run).log(follow=False, called=False)]
 
 
+async def _summaries(backend: Any, run: str, attempts: int) -> dict[int, Any]:
+    reads = (StreamReadSummary(execution_id=run, attempt_index=index) for index in range(attempts))
+    found = {read.attempt_index: await backend.stream.read_summary(read) for read in reads}
+    return {
+        index: json.loads(bytes(each.document)) for index, each in found.items() if isinstance(each, Summary)
+    }
+
+
 async def read_outcome(cluster: Any, history: History) -> Outcome:
     backend, outcome = with_codec(cluster.backend), Outcome(history, has_own_clock=bool(cluster.url))
-    streamed, logged = ({note.run for note in history.notes[event]} for event in ("streamed", "logged"))
+    streamed, logged, written = (
+        {note.run for note in history.notes[event]} for event in ("streamed", "logged", "writing")
+    )
     for info in await list_runs(backend):
         run = {"execution_id": info.execution_id}
         has_ended = info.public_state in TERMINAL_STATES
@@ -171,9 +200,12 @@ async def read_outcome(cluster: Any, history: History) -> Outcome:
                 await read_result(backend, ExecutionReadResult(**run)) if has_ended else None,
                 await _all(backend.attempt.list, AttemptList, "attempts", **run),
                 (await backend.lease.history(LeaseHistory(**run, limit=1_000))).events,
-                await _frames(backend, info.execution_id) if info.execution_id in streamed else [],
+                await _frames(backend, info.execution_id) if info.execution_id in streamed | written else [],
                 await _shown(backend, info.execution_id) if info.execution_id in streamed else [],
                 await _lines(backend, info.execution_id) if info.execution_id in logged else [],
+                await _summaries(
+                    backend, info.execution_id, info.attempt_count * (info.execution_id in written)
+                ),
             )
         except ExecutionNotFound:
             continue

@@ -15,6 +15,7 @@ from tests.simulator.bounds import SMALL
 from tests.simulator.clients import ON_NAMESPACES, ON_RUNS
 from tests.simulator.drawer import ITEMS, JOINS, SECONDS, Drawer, Event, draw_operation
 from tests.simulator.faults import FAULTS
+from tests.simulator.scripted import draw_script
 from tests.simulator.tasks import BUDGET, OPTIONS, PAID, RENAMED, Item
 
 SUBMISSIONS, WIDE = 16, 9
@@ -96,7 +97,35 @@ def draw(seed: str) -> list[Event]:
         *_crashing(seed, kinds, items),
         *_scheduling(seed),
         *_hammered(seed, kinds, items),
+        *_scripts(seed),
     ]
+
+
+def _scripts(seed: str) -> list[Event]:
+    """Return runs and workflows for workers in other languages, and operators that act on them."""
+    chance = random.Random(f"{seed}/scripts")
+    if chance.random() < 0.7:
+        return []
+    drawer, events = Drawer(chance, [], []), []
+    names = [*_some(chance, [each for each in ON_RUNS if each != "follow"], 0.4), "rerun", "signal"]
+    for number in range(6):
+        run, at = f"x{number}", chance.randrange(SECONDS - 10)
+        scripts = [draw_script(chance, number % 2) for _ in range(3 if number % 2 else 1)]
+        joins = [{"need": 1}, {"need": 1, "on_satisfied": "let_run"}, {"takes_failures": True}]
+        events.append(
+            {"act": "submit_script", "id": run, "t": at, "scripts": scripts} | drawer.maybe(0.6, join=joins)
+        )
+        events += [
+            {
+                "act": "operate",
+                "run": run,
+                "ops": [draw_operation(chance, names) | {"wait": "wait", "step": "none"}],
+            }
+            | drawer.maybe(1, t=range(at, at + 20))
+            | drawer.maybe(0.6, below=range(10**6))
+            for _ in range(chance.choice([0, 3, 12]))
+        ]
+    return events
 
 
 def _hammered(seed: str, kinds: list[str], items: list[str]) -> list[Event]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
-LISTS = ("plan", "plans", "items", "ops")
+LISTS = ("plan", "plans", "items", "ops", "scripts")
 OPTIONAL = (
     "delay",
     "deadline",
@@ -17,6 +17,7 @@ OPTIONAL = (
     "blocking",
     "reserve",
     "signers",
+    "policy",
 )
 
 

@@ -22,7 +22,7 @@ import msgspec
 from flowfabric.backends.sqlite import backend as sqlite_backend
 from flowfabric.contract import ids, limits
 from flowfabric.contract.budget import BudgetChange
-from flowfabric.contract.conditions import TimeoutOnly
+from flowfabric.contract.conditions import OperatorOnly, TimeoutOnly
 from flowfabric.contract.execution_changes import ExecutionUnblock
 from flowfabric.contract.lane import LaneSetState
 from flowfabric.contract.states import TERMINAL_STATES, LaneState, PublicState
@@ -38,15 +38,18 @@ from tests.simulator import (
     reader_checks,
     rerun_checks,
     run_checks,
+    script_checks,
+    scripted,
     stepwise,
     store_checks,
     task_checks,
 )
-from tests.simulator.clients import Clients, try_once
+from tests.simulator.clients import Clients
 from tests.simulator.cluster import Cluster
 from tests.simulator.history import History
 from tests.simulator.loop import EPOCH_S, BusyLoop, Loop, Process, RealTimeLoop, now, pause
 from tests.simulator.outcome import Outcome, list_runs, read_outcome
+from tests.simulator.persisting import try_once
 from tests.simulator.scenarios import Event
 
 STUCK_S = 150
@@ -138,12 +141,15 @@ class Simulation:
         self.cluster = Cluster(case.seed, case.url, namespaces, setup)
         self.clients = Clients(self.cluster)
         self.busy_s, self.runs = 0.0, 0
-        self._snapshots = case.snapshots
+        self._seed, self._snapshots = case.seed, case.snapshots
+        self._scripted: list[Process] = []
 
     async def run(self) -> None:
         cluster = self.cluster
         await cluster.start()
         await self.clients.create_limits()
+        if any("scripts" in event for event in self.events):
+            self._scripted = scripted.start_workers(cluster.network, self._seed)
         await pause(1 - now() % 1)
         saving = asyncio.create_task(self._save(Path(self._snapshots))) if self._snapshots else None
         watching = asyncio.create_task(lateness.watch_queues(cluster) if not cluster.url else pause(0))
@@ -233,7 +239,12 @@ class Simulation:
                 )
         page = await self.cluster.backend.suspension.list(SuspensionList(limit=limits.SUSPENSION_PAGE_MAX))
         for waiting in page.suspensions:
-            if isinstance(waiting.condition, TimeoutOnly):
+            if waiting.kind == scripted.KIND and self._needs_operator(waiting):
+                resume = SuspensionResume(execution_id=waiting.execution_id)
+                await try_once(client.stores.suspension.resume(resume))
+            if isinstance(waiting.condition, TimeoutOnly) or (
+                waiting.kind == scripted.KIND and waiting.timeout_at_ms
+            ):
                 continue
             run = client.run(waiting.execution_id)
             keys = [each.key for each in waiting.waitpoints]
@@ -245,6 +256,11 @@ class Simulation:
                 for name in ("xenia", "yann"):
                     if await try_once(run.approve(key, by=name)) is None:
                         await try_once(run.signal(key, "the end"))
+
+    def _needs_operator(self, waiting: Any) -> bool:
+        """Whether a script's wait has escalated, or had no other end from its beginning."""
+        is_escalated = waiting.timeout_behavior.value == "escalate"
+        return waiting.timeout_at_ms is None and (is_escalated or isinstance(waiting.condition, OperatorOnly))
 
     def _is_quiet(self) -> bool:
         """Whether no task has started for half the time after which runs count as stuck."""
@@ -267,6 +283,7 @@ class Simulation:
             limit_checks,
             reader_checks,
             rerun_checks,
+            script_checks,
             stepwise,
         ):
             for check in module.CHECKS:
@@ -275,7 +292,7 @@ class Simulation:
 
     async def _outlast_retention(self) -> None:
         self.cluster.replaces_workers = False
-        for machine in self.cluster.workers.values():
+        for machine in (*self.cluster.workers.values(), *self._scripted):
             machine.die()
         # Looking less often saves a tenth of a simulation's time. Timers still fire at their instants.
         sqlite_backend.POLL_S = 600.0

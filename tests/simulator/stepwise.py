@@ -18,22 +18,21 @@ from flowfabric.contract.policies import ExecutionPolicy
 from tests.simulator.history import History
 from tests.simulator.loop import pause
 from tests.simulator.outcome import NEVER, Outcome
+from tests.simulator.persisting import persist
 
 
 class Builder:
-    """`persist` repeats a call until it is answered, and returns None for a refusal."""
-
-    def __init__(self, client: Any, event: dict[str, Any], persist: Any) -> None:
+    def __init__(self, client: Any, event: dict[str, Any]) -> None:
         self._stores, self._event, self._chance = client.stores, event, random.Random(event["x"])
-        self._client, self._persist = client, persist
+        self._client = client
         self.flow: Any = None
 
     async def _send(self, operation: Any, command: Any) -> Any:
         await pause(self._chance.choice([0] * 6 + [1, 2]))
-        return await self._persist(lambda: operation(command))
+        return await persist(lambda: operation(command))
 
     async def open(self) -> None:
-        self.flow = mint_execution_id((await self._persist(self._stores.capabilities)).partitions)
+        self.flow = mint_execution_id((await persist(self._stores.capabilities)).partitions)
         policy = ExecutionPolicy(retention_ms=self._event.get("keep_ms"))
         await self._send(
             self._stores.flow.create, FlowCreate(flow_id=self.flow, flow_kind="workflow", policy=policy)
@@ -56,7 +55,7 @@ class Builder:
 
     async def tidy(self) -> None:
         """End the wait of an empty workflow, and of members whose edges or cancel a failover has lost."""
-        stores, persist = self._stores, self._persist
+        stores = self._stores
         await persist(partial(stores.flow.seal, FlowSeal(flow_id=self.flow)))
         for number in range(len(self._event["plans"])) if History.current.had("failover") else ():
             run = self._client.run(member_id(self.flow, str(number)))
@@ -68,10 +67,10 @@ class Builder:
         flows = self._stores.flow
         for _ in range(12):
             await pause(3)
-            before = await self._persist(lambda: flows.describe(FlowDescribe(flow_id=self.flow)))
-            page = await self._persist(lambda: flows.list_members(FlowListMembers(flow_id=self.flow)))
+            before = await persist(lambda: flows.describe(FlowDescribe(flow_id=self.flow)))
+            page = await persist(lambda: flows.list_members(FlowListMembers(flow_id=self.flow)))
             if before and page and before.completed_at_ms is None and len(page.members) < before.node_count:
-                if before == await self._persist(lambda: flows.describe(FlowDescribe(flow_id=self.flow))):
+                if before == await persist(lambda: flows.describe(FlowDescribe(flow_id=self.flow))):
                     History.current.violate("members of a live workflow are gone", before, self.flow)
                 return
 

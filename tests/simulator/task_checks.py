@@ -17,6 +17,7 @@ from flowfabric.contract.step import name_inside
 from flowfabric.contract.transient import TRANSIENT
 from flowfabric.payloads.settings import KEYS
 from flowfabric.worker.attempts import STOPPED
+from tests.simulator import scripted
 from tests.simulator.clients import BY_OPERATOR
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS
@@ -61,6 +62,7 @@ CATEGORIES = {
     "task_cancelled",
     "",
 }
+OF_SCRIPTS = {"suspension_timeout", "max_reclaims_exceeded"}
 
 
 def is_calm(history: History) -> bool:
@@ -79,7 +81,7 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
     # A member of a cancelled workflow may keep its lease, and is refused a new call.
     refused = {call.command.execution_id for call in history.called("flow.call") if _is_answer(call.reply)}
     for run_id, run in outcome.runs.items() if not (is_unheard or history.had(*SILENCING_FAULTS)) else ():
-        for event in run.lease_events:
+        for event in run.lease_events if run.info.kind != scripted.KIND else ():
             if event.reason == "lease_expired" and event.lease_id not in overtaken:
                 history.violate("a lease runs out without a cause", event, run_id)
             elif event.reason == STOPPED and event.name.value == "released" and run_id not in refused:
@@ -294,7 +296,7 @@ def check_output(outcome: Outcome, history: History) -> None:
     }
     for run_id, run in outcome.runs.items():
         is_whole = run.state == "completed" and run.info.kind != "trimmed" and run_id not in excused
-        if is_whole and run.attempts and outcome.is_one_story(run_id):
+        if is_whole and run.is_of_task and run.attempts and outcome.is_one_story(run_id):
             last = run.attempts[-1].attempt_index
             frames = [each for each in run.frames if each.attempt_index == last]
             # A step that is tried again writes again.
@@ -349,7 +351,8 @@ def check_errors(outcome: Outcome, history: History) -> None:
             if not (is_own or is_of_step or is_over):
                 history.violate(f"a task gets {type(error).__name__}", (error, note), note.run)
     for run_id, run in outcome.runs.items():
-        if run.state == "failed" and run.result.category not in CATEGORIES:
+        known = CATEGORIES | (OF_SCRIPTS if run.info.kind == scripted.KIND else set())
+        if run.state == "failed" and run.result.category not in known:
             is_excused = run.result.category == "not_undone" and _may_not_undo(run.result, outcome, history)
             if not is_excused and not outcome.may_be_forgotten(run.info.tags.get(UNDOES_TAG, run_id)):
                 history.violate(f"a run fails as {run.result.category}", run.result, run_id)
