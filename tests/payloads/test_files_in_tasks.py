@@ -9,13 +9,14 @@ from typing import NamedTuple
 
 import pytest
 
-from flowfabric import App, Context, File, StepFailed, SyncContext
+from flowfabric import App, Context, File, StepFailed, SyncContext, TaskFailed
 from flowfabric.contract.flow_graph import FlowMember
 from flowfabric.contract.payloads import Payload
 from flowfabric.payloads import files
 from flowfabric.payloads.envelope import Reference
 from flowfabric.worker.answers import encode_about
 from flowfabric.worker.changed_calls import compare_arguments
+from flowfabric.worker.input_digests import digest_input
 from tests.payloads.conftest import working
 
 app = App("scans")
@@ -142,3 +143,57 @@ async def test_another_process_takes_up_a_call_with_a_file(ff, folder, tmp_path,
     monkeypatch.setattr(files, "_secret", "of another process")
     await run.result()
     assert seen == ["scanned"]
+
+
+async def withdraw(file: File) -> None:
+    seen.append(await text_of(file))
+
+
+@app.task(retries=1, backoff=1)
+async def publish(ctx: Context, file: File, is_inside: bool) -> None:
+    async def send() -> None:
+        if is_inside:
+            await ctx.undo("send", withdraw, file)
+        raise ConnectionError
+
+    if not is_inside:
+        await ctx.undo("send", withdraw, file)
+    await ctx.step("send", send)
+
+
+@app.task
+async def edit(ctx: Context, file: File, is_inside: bool) -> None:
+    await ctx.call(publish, file, is_inside)
+
+
+@pytest.mark.parametrize("is_inside", [False, True])
+async def test_a_copy_of_a_file_is_the_same_argument_of_an_undo_function(
+    ff, folder, tmp_path, caplog, is_inside
+) -> None:
+    """The task has its caller's file, and the stored registration a copy. Each attempt registers it."""
+    run = await ff.submit(edit, render(str(tmp_path / "out"), 1).file, is_inside)
+    with pytest.raises(TaskFailed):
+        await run.result()
+    await ff.advance(minutes=1)
+    assert seen == [b"page 1"]
+    assert not [each for each in caplog.messages if "stored arguments" in each]
+
+
+@app.task
+async def shows(ctx: Context, file: File) -> None:
+    seen.append(digest_input({"pages": [Page(file, 1)]}))
+    await ctx.stream({"page": file})
+    await ctx.stream("shown")
+    await ctx.sleep("read", 10)
+
+
+async def test_a_file_is_the_same_frame_and_input_in_another_process(
+    ff, folder, tmp_path, monkeypatch
+) -> None:
+    run = await ff.submit(shows, render(str(tmp_path / "out"), 1).file)
+    await ff.advance(seconds=1)
+    monkeypatch.setattr(files, "_secret", "of another process")
+    await run.result()
+    assert len([frame async for frame in run.stream()]) == len(seen) == 2
+    await (await ff.submit(shows, render(str(tmp_path / "out"), 2).file)).result()
+    assert seen[0] == seen[1] != seen[2]

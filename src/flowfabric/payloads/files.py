@@ -79,6 +79,10 @@ class File(msgspec.Struct, frozen=True):
             raise Misuse(f"a file needs a place where others find it: set {PLACE}")
         return cls(Handle(path=str(found), type=type).proven())
 
+    def __repr__(self) -> str:
+        """Show only the content's facts: inputs of steps are compared by this, from process to process."""
+        return f"File({describe_files(msgspec.json.encode(self)).decode()})"
+
     @property
     def _reference(self) -> Reference:
         if self.handle.reference is None:

@@ -20,6 +20,7 @@ import msgspec
 from flowfabric.client.values import TypedDecoder, encode_json
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
+from flowfabric.payloads.files import describe_files
 from flowfabric.worker.returned import name_of
 from flowfabric.worker.round_trip import find_loss
 
@@ -87,12 +88,21 @@ def find(kept: UndoEntry, task: Callable[..., object]) -> Undo | None:
         bound = _decode_arguments(function, kept.arguments)
     except (TypeError, ValueError, LookupError, Misuse, NameError):  # it takes others by now
         return None
-    return Undo(kept.name, function, bound.args, bound.kwargs, msgspec.json.decode(kept.arguments))
+    return Undo(kept.name, function, bound.args, bound.kwargs, _plain(kept))
 
 
 def plain_arguments(undo: Undo) -> dict[str, Any] | None:
     """Return the arguments as they would be stored now."""
-    return msgspec.json.decode(read(keep(undo)).arguments)
+    return _plain(read(keep(undo)))
+
+
+def _plain(kept: UndoEntry) -> dict[str, Any] | None:
+    return msgspec.json.decode(describe_files(bytes(kept.arguments)))
+
+
+def is_same(one: Payload, other: Payload) -> bool:
+    """Compare encoded registrations. A file counts by its content: a stored one is the run's own copy."""
+    return describe_files(one.data) == describe_files(other.data)
 
 
 def has_drifted(stored: Undo, replayed: Undo) -> bool:
