@@ -195,12 +195,12 @@ def _pauses(history: History) -> list[tuple[float, float]]:
     others = [
         (at, ended.get(id(each), NEVER))
         for at, name, each in history.requests
-        if name == "lane.set_state" and each.state.value != "paused"
+        if name == "lane.set_state" and each.lane == "default" and each.state.value != "paused"
     ]
     return [
         (call.ended, min((at for at, end in others if end >= call.began), default=NEVER))
         for call in history.called("lane.set_state")
-        if call.is_ok and call.command.state.value == "paused"
+        if call.is_ok and (call.command.lane, call.command.state.value) == ("default", "paused")
     ]
 
 

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from flowfabric import ResultTimeout, SubmitManyFailed, TaskCancelled, TaskExpired, TaskFailed
+from flowfabric import File, ResultTimeout, SubmitManyFailed, TaskCancelled, TaskExpired, TaskFailed
 from flowfabric.client.facade import Client
 from flowfabric.contract import budget, execution, quota, worker
 from flowfabric.contract.errors import (
@@ -21,6 +21,7 @@ from flowfabric.contract.execution_changes import (
     ExecutionBlock,
     ExecutionChangePriority,
     ExecutionSetDeadline,
+    ExecutionSetTags,
     ExecutionUnblock,
 )
 from flowfabric.contract.execution_lists import REPLAYED, ExecutionChangeMany
@@ -36,7 +37,7 @@ from flowfabric.contract.versions import VersionRetire
 from flowfabric.payloads.settings import with_codec
 from flowfabric.worker.history import read_history
 from flowfabric.worker.journal import read_members
-from tests.simulator import reviewing, scripted, tasks
+from tests.simulator import relays, reviewing, scripted, tasks
 from tests.simulator.cluster import Cluster
 from tests.simulator.history import History
 from tests.simulator.loop import Loop, Process, now, pause
@@ -76,6 +77,11 @@ class Clients:
         self._moments[note.run, note.event, History.current.count(note.run, f"note {note.event}")].set()
         if note.event == "token":
             self._process.start(self._call_back(note))
+        elif note.event == "wants_file":
+            self._process.start(self._send_file(note))
+
+    async def _send_file(self, note: Any) -> None:
+        await try_once(self.of["default"].run(note.run).signal(note.name, File.at(relays.SOURCE)))
 
     async def _call_back(self, note: Any) -> None:
         await pause(note.seconds)
@@ -189,6 +195,13 @@ class Clients:
         await builder.fill()
         if "keep_ms" in event:
             await builder.watch()
+
+    async def _submit_relay(self, event: dict[str, Any]) -> None:
+        task = tasks.app(1).tasks["relay"].using(idempotency_key=event["id"])
+        await self._send(event, lambda client: client.submit(task, File.at(relays.SOURCE), event["route"]))
+        _, run = await self._runs[event["id"]] or (None, None)
+        if file := run and await try_once(run.result(timeout=PATIENCE_S)):
+            await relays.read(run.id, file)
 
     async def _submit_script(self, event: dict[str, Any]) -> None:
         client = self.of["default"]
@@ -328,6 +341,14 @@ class RunOperator:
     async def resume(self, *_: Any) -> None:
         await self.stores.suspension.resume(SuspensionResume(execution_id=self.id))
 
+    async def resume_later(self, *_: Any) -> None:
+        await self.stores.suspension.resume(SuspensionResume(execution_id=self.id, delay_ms=2_000))
+
+    async def tag(self, _: Any, op: Any) -> None:
+        await self.stores.execution.set_tags(
+            ExecutionSetTags(execution_id=self.id, tags={"app.x": str(op["x"])})
+        )
+
     async def complete(self, *_: Any) -> None:
         result = Payload(content_type="application/json", data=f'["{BY_OPERATOR}"]'.encode())
         await self.stores.execution.complete(
@@ -443,6 +464,14 @@ class NamespaceOperator:
 
     async def drain_queue(self, *_: Any) -> None:
         await self._set_queue(LaneState.DRAINING)
+
+    async def close_queue(self, chance: random.Random, _: Any) -> None:
+        """Disable a queue for a while; that of scripts may also pause or drain."""
+        lane = chance.choice(["default", scripted.QUEUE])
+        closed = LaneState.DISABLED if lane == "default" else chance.choice([*LaneState])
+        for state in (closed, LaneState.ACTIVE):
+            await persist(partial(self.stores.lane.set_state, LaneSetState(lane=lane, state=state)))
+            await pause(chance.choice([0.01, 3]))
 
     async def resume_queue(self, *_: Any) -> None:
         await self._set_queue(LaneState.ACTIVE)

@@ -8,7 +8,7 @@ from typing import Any
 
 from flowfabric.backends.composed.limits.implied import FRESH_FOR_S
 from flowfabric.contract.lease import BY_LIMIT
-from tests.simulator import tasks
+from tests.simulator import scripted, tasks
 from tests.simulator.cluster import CONCURRENCY
 from tests.simulator.history import History
 from tests.simulator.lateness import DELAYING_FAULTS
@@ -200,13 +200,15 @@ def check_hard_limits(outcome: Outcome, history: History) -> None:
 
 
 def _is_paid(outcome: Outcome, note: Any) -> bool:
-    return note.kind in tasks.PAID or any(each.info.kind in tasks.PAID for each in outcome.lineage(note.run))
+    return note.kind in (*tasks.PAID, scripted.KIND) or any(
+        each.info.kind in tasks.PAID for each in outcome.lineage(note.run)
+    )
 
 
 def _may_be_paid(outcome: Outcome, history: History, run: str) -> bool:
     paid = {note.run for note in history.notes["start"] if note.has_budget}
     lineage = [each.info for each in outcome.lineage(run)]
-    is_paid = any(info.kind in tasks.PAID or info.execution_id in paid for info in lineage)
+    is_paid = any(info.kind in (*tasks.PAID, scripted.KIND) or info.execution_id in paid for info in lineage)
     return not lineage or lineage[-1].flow_id is not None or is_paid
 
 

@@ -20,7 +20,7 @@ from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG
 from flowfabric.contract.states import TERMINAL_STATES
 from flowfabric.contract.stream import ATTEMPT_STARTED, StreamReadSummary, Summary
 from flowfabric.payloads.settings import with_codec
-from tests.simulator import scripted
+from tests.simulator import relays, scripted
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS
 from tests.simulator.loop import Loop
@@ -49,8 +49,9 @@ class Run:
 
     @property
     def is_of_task(self) -> bool:
-        """Whether it runs a task function: it is no workflow or script, and does not undo another run."""
-        return self.info.lane not in (FLOW_LANE, scripted.QUEUE) and UNDOES_TAG not in self.info.tags
+        """Whether it carries out a plan: it is no workflow, script or relay, and does not undo another run."""
+        is_other = self.info.lane in (FLOW_LANE, scripted.QUEUE) or self.info.kind in relays.KINDS
+        return not is_other and UNDOES_TAG not in self.info.tags
 
 
 class Outcome:
@@ -191,6 +192,7 @@ async def read_outcome(cluster: Any, history: History) -> Outcome:
     streamed, logged, written = (
         {note.run for note in history.notes[event]} for event in ("streamed", "logged", "writing")
     )
+    streamed |= {note.run for note in history.notes["shows"]}
     for info in await list_runs(backend):
         run = {"execution_id": info.execution_id}
         has_ended = info.public_state in TERMINAL_STATES

@@ -9,10 +9,17 @@ from collections.abc import AsyncIterable, AsyncIterator
 from typing import Any
 
 from flowfabric.contract.errors import Unavailable
-from flowfabric.payloads import keys, settings, stores  # noqa: F401 -- faults are planted in imported modules
+from flowfabric.payloads import files, keys, settings, stores  # noqa: F401 -- faults are planted in imported modules
 from tests.simulator.loop import EPOCH_S, PROCESS, now, pause
 
 LATENCY_S = 0.002
+
+
+class _SecretOfProcess(str):
+    """Proofs of files hold only in the process that has made them, and in its children."""
+
+    def encode(self, *_: Any) -> bytes:
+        return str(PROCESS.get()).partition("/")[0].encode()
 
 
 class Payloads:
@@ -25,6 +32,7 @@ class Payloads:
         self._files: dict[str, tuple[bytes, float]] = {}
         self._keys = ""
         self.add_key()
+        files._secret = _SecretOfProcess()
         keys.stamp_of = lambda _: self._keys
         keys.read_secret_file = lambda *_: self._keys
         settings._storage = lambda _: self

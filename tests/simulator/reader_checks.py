@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 
 from flowfabric.contract.states import TERMINAL_STATES
+from tests.simulator import relays
 from tests.simulator.clients import BY_OPERATOR
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS, DELAYING_FAULTS, LATE_S
@@ -101,6 +102,29 @@ def check_changes(outcome: Outcome, history: History) -> None:
             due = [name for name, at_ms in times.items() if note.began < outcome.seconds(at_ms) < read_until]
             if [name for name in dict.fromkeys(names[run_id]) if name in due] != due:
                 history.violate("a reader misses a change", (due, names[run_id], info), run_id)
+
+
+OF_RELAYS = ("task_cancelled", "process_lost")
+
+
+def check_files(outcome: Outcome, history: History) -> None:
+    """A file has its content wherever it is passed, and only a cancel keeps a run from passing it on."""
+    is_hidden = history.had("payloads_missing")
+    for note in history.notes["reads"]:
+        if note.problem and not (is_hidden and "is not in" in str(note.problem)):
+            history.violate("a file has lost its content", note, note.run)
+    for run_id, run in outcome.runs.items():
+        is_failed = run.state == "failed" and run.info.kind in relays.KINDS
+        if (
+            is_failed
+            and not run.result.message.endswith("cancelled")
+            and run.result.category not in OF_RELAYS
+        ):
+            history.violate("a run that passes a file fails", run.result, run_id)
+        shown = [(each.attempt_index, *each.value) for each in run.frames if run.info.kind in relays.KINDS]
+        is_one_life = not history.counts[run_id, "note relays_anew"] and outcome.is_one_story(run_id)
+        if len(shown) > len({*shown}) and is_one_life and not is_hidden:
+            history.violate("a frame with a file is written again", shown, run_id)
 
 
 OWN_FAILURES = ("it cannot be done", "not yet")

@@ -15,6 +15,7 @@ from tests.simulator.bounds import SMALL
 from tests.simulator.clients import ON_NAMESPACES, ON_RUNS
 from tests.simulator.drawer import ITEMS, JOINS, SECONDS, Drawer, Event, draw_operation
 from tests.simulator.faults import FAULTS
+from tests.simulator.relays import draw_route
 from tests.simulator.scripted import draw_script
 from tests.simulator.tasks import BUDGET, OPTIONS, PAID, RENAMED, Item
 
@@ -98,7 +99,30 @@ def draw(seed: str) -> list[Event]:
         *_scheduling(seed),
         *_hammered(seed, kinds, items),
         *_scripts(seed),
+        *_relays(seed, events),
     ]
+
+
+def _relays(seed: str, others: list[Event]) -> list[Event]:
+    """Return runs that pass files along, if there is a place for files, and operators that end and rerun them."""
+    chance, events = random.Random(f"{seed}/relays"), []
+    drawer = Drawer(chance, [], [])
+    for number in range(3 * any("large_from" in each for each in others)):
+        run, at = f"f{number}", chance.randrange(SECONDS - 10)
+        events.append(
+            {"act": "submit_relay", "id": run, "t": at, "namespace": "default", "route": draw_route(chance)}
+        )
+        events += [
+            {
+                "act": "operate",
+                "run": run,
+                "ops": [draw_operation(chance, ["cancel", "rerun", "start_over", "revoke"])],
+            }
+            | drawer.maybe(1, t=range(at, at + 20))
+            | drawer.maybe(0.4, below=range(10**6))
+            for _ in range(chance.choice([0, 2, 6]))
+        ]
+    return events
 
 
 def _scripts(seed: str) -> list[Event]:

@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from flowfabric.contract import conditions
+from flowfabric.contract.budget import BudgetReserve, BudgetSpend, UsageApplied
 from flowfabric.contract.execution import ExecutionCreate, ExecutionReadInfo
 from flowfabric.contract.flow import FlowAdd, FlowCall, FlowCreate
 from flowfabric.contract.flow_graph import After, FlowMember, member_id
@@ -171,6 +172,21 @@ class Moves:
             self.note("written", name=name, mode=mode)
         return True
 
+    async def do_spend(self, move: dict[str, Any]) -> bool:
+        """Reserve, and report usage if there was room."""
+        budgets, tokens = self.stores.budget, {"tokens": move["tokens"]}
+        reserve = BudgetReserve(**self.own, amounts=tokens, report_id=f"for {move['name']}")
+        if self.task.lease.policy.budget_ids and isinstance(
+            await persist(partial(budgets.reserve, reserve)), UsageApplied
+        ):
+            about = {"namespace": "default", "kind": KIND, "name": move["name"], **tokens}
+            self.note("spending", **about)
+            if await persist(
+                partial(budgets.spend, BudgetSpend(**self.own, usage=tokens, report_id=move["name"]))
+            ):
+                self.note("spent", **about)
+        return True
+
     async def do_wait(self, move: dict[str, Any], **fields: Any) -> bool:
         fields = fields or {"condition": CONDITIONS[move["until"]]}
         if "seconds" in move:
@@ -208,7 +224,7 @@ def draw_script(chance: random.Random, depth: int = 0) -> Script:
         (0.3, {"reclaim_grace_ms": chance.choice([1_000, 4_000])}),
         (0.3, {"max_reclaim_count": chance.choice([0, 1])}),
         (0.4, {"quota_ids": ["gate"]}),
-        (0.2, {"budget_ids": ["tokens"], "estimate": {"tokens": 12}}),
+        (0.3, {"budget_ids": ["tokens"], "estimate": {"tokens": 12}}),
         (0.2, {"timeout_policy": {chance.choice(["attempt_timeout_ms", "execution_deadline_ms"]): 3_000}}),
         (0.2, {"stream_policy": {"retention_ttl_ms": 600_000}}),
     ]
@@ -220,7 +236,15 @@ def draw_script(chance: random.Random, depth: int = 0) -> Script:
 
 
 def _draw_move(chance: random.Random, depth: int) -> dict[str, Any]:
-    weights = {"work": 6, "wait": 6, "write": 3, "call": 4 * (depth < 2), "add": depth < 2, "delay": 1}
+    weights = {
+        "work": 6,
+        "wait": 6,
+        "write": 3,
+        "spend": 3,
+        "call": 4 * (depth < 2),
+        "add": depth < 2,
+        "delay": 1,
+    }
     weights |= {"fail": 2, "release": 1, "abandon": 1, "wait_children": 1, "give_up": 0.5, "cancel": 0.5}
     (do,) = chance.choices([*weights], [*weights.values()])
     move: dict[str, Any] = {"do": do}
@@ -230,6 +254,8 @@ def _draw_move(chance: random.Random, depth: int) -> dict[str, Any]:
         move["then"] = chance.choice(["resume"] * 4 + [each.value for each in TimeoutBehavior] + ["escalate"])
     if do == "wait":
         move["until"] = chance.choice([each for each in CONDITIONS if each != "time" or "seconds" in move])
+    if do == "spend":
+        move["tokens"] = chance.choice([1, 6, 20])
     if do == "write":
         move["modes"] = chance.choices(
             ["durable", "summary", "best_effort", "best_effort"], k=chance.randint(1, 3)

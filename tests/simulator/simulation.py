@@ -191,7 +191,8 @@ class Simulation:
             await try_once(client.schedules.delete("tick"))
             await try_once(client.quotas.set("lane:default", max_running=1_000))
             await stores.budget.change(ample)
-            await stores.lane.set_state(LaneSetState(lane="default", state=LaneState.ACTIVE))
+            for lane in ("default", scripted.QUEUE):
+                await stores.lane.set_state(LaneSetState(lane=lane, state=LaneState.ACTIVE))
 
     async def _end_runs(self) -> None:
         history, began = self.history, now()

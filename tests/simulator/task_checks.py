@@ -189,6 +189,7 @@ def check_once(outcome: Outcome, history: History) -> None:
             name = (name, is_renamed and has_failed and not call.reply.waitpoint.endswith("~0"))
             children[call.command.execution_id, name].add(call.reply.child_id)
     began_anew = {note.run for note in history.notes["start"] if note.life}
+    began_anew |= {note.run for note in history.notes["relays_anew"]}
     for (run, name), ids in children.items():
         if len(ids) > 1 and outcome.is_one_story(run) and run not in began_anew:
             history.violate("a call has two children", (name, sorted(ids)), run)
@@ -318,7 +319,7 @@ def check_shown_output(outcome: Outcome, history: History) -> None:
         is_whole = (
             run.state == "completed" and run.info.kind != "trimmed" and run_id not in by_operator | anew
         )
-        if is_whole and run.frames and outcome.is_one_story(run_id):
+        if is_whole and run.is_of_task and run.frames and outcome.is_one_story(run_id):
             # A step that a time limit has cut off, or that a further try of its outer step repeats, is the same try.
             own = [note for note in history.notes["streamed"] if note.run == run_id and not note.may_repeat]
             # An earlier attempt may have gone another way, by a time limit that its failure has taken back.
