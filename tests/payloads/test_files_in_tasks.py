@@ -194,6 +194,6 @@ async def test_a_file_is_the_same_frame_and_input_in_another_process(
     await ff.advance(seconds=1)
     monkeypatch.setattr(files, "_secret", "of another process")
     await run.result()
-    assert len([frame async for frame in run.stream()]) == len(seen) == 2
+    assert len(await run.stream()) == len(seen) == 2
     await (await ff.submit(shows, render(str(tmp_path / "out"), 2).file)).result()
     assert seen[0] == seen[1] != seen[2]
