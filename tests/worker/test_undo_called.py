@@ -235,6 +235,38 @@ async def test_a_task_that_may_finish_after_its_caller_is_undone(ff: Lab, policy
 
 
 @app.task
+async def late(ctx: Context) -> None:
+    await ctx.step("queue", asyncio.sleep, 60)
+    await both(ctx, "ferry")
+
+
+@app.task
+async def journey(ctx: Context, depth: int, seconds: int) -> None:
+    """Book a train at the top, which takes `seconds` to give back."""
+    if seconds >= 0:
+        await ctx.undo("train", release_slowly, await ctx.step("train", book, "train"), seconds)
+    await (ctx.call(journey, depth - 1, -1) if depth else ctx.call(late))
+
+
+async def release_slowly(what: str, seconds: int) -> None:
+    await asyncio.sleep(seconds)  # sleeps: by virtual time
+    await release(what)
+
+
+@pytest.mark.parametrize("depth", [0, 1])
+@pytest.mark.parametrize("seconds", [0, 45])
+async def test_a_task_that_registers_only_after_its_callers_end(ff: Lab, depth: int, seconds: int) -> None:
+    """Each deed is undone once, whether the undoing of a task above is under way by then or has ended."""
+    labs.append(ff)
+    flow = app.workflow("trip")
+    flow.add(journey, depth, seconds)
+    flow.add(stop, how="cancel_pending")
+    await ff.submit(flow)
+    await ff.advance(minutes=3)
+    assert sorted(happened) == ["book ferry", "book train", "release ferry", "release train"]
+
+
+@app.task
 async def second_choice(ctx: Context, first: str) -> None:
     """Go on after a step that fails or is cut off, and stop right after a local function is registered."""
 

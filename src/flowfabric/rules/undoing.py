@@ -15,15 +15,16 @@ from msgspec.structs import replace
 from flowfabric.contract.documents import DocumentKind
 from flowfabric.contract.execution import Undoing
 from flowfabric.contract.flow import FlowCall, FlowCalled
+from flowfabric.contract.flow_graph import member_id
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.policies import without_limits
 from flowfabric.contract.relations import UNDOES_TAG
 from flowfabric.contract.states import PublicState
-from flowfabric.rules.calling import calling
+from flowfabric.rules.calling import NewCall, calling
 from flowfabric.rules.due_between import is_flow, is_undo_due
 from flowfabric.rules.flow import adopt, write
 from flowfabric.rules.planning import Part
-from flowfabric.rules.settling import UNDO_KEY, judge, retain, settle
+from flowfabric.rules.settling import UNDO_KEY, judge, keep_if_counted, retain, settle
 from flowfabric.rules.view import Subject, View
 
 AGAIN_MS: Final = 10_000
@@ -71,19 +72,33 @@ def due(view: View) -> list[ExecutionId]:
     return [each.id for each in found if (each.relations.undo_at_ms or 0) <= view.now_ms]
 
 
-def call_of(view: View, execution_id: ExecutionId) -> tuple[FlowCall, int] | None:
-    """Return what is to be called to undo what an execution did, and since when; None when somebody has done so."""
+def call_of(view: View, execution_id: ExecutionId) -> tuple[FlowCall, NewCall] | None:
+    """Return the call that undoes an ended run; None when another process has made it."""
     ended = view.the(execution_id)
     document = view.document(ended, UNDO_KEY) if is_undo_due(ended) else None
-    return (_CALL.decode(document), ended.relations.undo_at_ms or 0) if document is not None else None
+    if document is None:
+        return None
+    command = _CALL.decode(document)
+    return command, NewCall(ended.loaded, _undoer_id(ended, command), view.now_ms)
+
+
+def _undoer_id(ended: Subject, command: FlowCall) -> ExecutionId:
+    """Return the id of the run that undoes this end. Each try has another: runs created in vain stay as they are."""
+    again = f" {ended.relations.undo_at_ms}" if ended.relations.undo_at_ms else ""
+    return member_id(member_id(ended.id, f"{ended.record.run_started_at_ms}{again}"), command.name)
 
 
 def begin(view: View, command: FlowCall, child_id: ExecutionId, parts: Sequence[Part]) -> None:
     """Let what undoes the deeds of an ended execution begin, once all of it is written but these parts."""
     ended = view.the(command.execution_id)
     known = view.get(child_id)
-    # Another process may have begun this one, and the run may have been rerun and have ended again since.
-    if not is_undo_due(ended) or (known is not None and known.relations.parent is not None):
+    if not is_undo_due(ended):
+        return
+    if known is not None and known.relations.parent is not None:
+        # Either the run was rerun and has ended again since, or a task below has registered after this undoing.
+        if child_id == _undoer_id(ended, command):
+            ended.relate(undo_at_ms=None)
+            keep_if_counted(view, ended)
         return
     write(view, parts, None)
     child = view.the(child_id)

@@ -35,8 +35,6 @@ from flowfabric.worker.undo import undoer_of
 LOOK_AGAIN_S: Final = 2.0
 ONE_BY_ONE_MAX: Final = 100
 """More tasks that are undone at once make one workflow: each end of a call reads the caller's other calls."""
-_TO_UNDO: Final = TERMINAL_STATES | {PublicState.ACTIVE}
-"""A cancelled workflow may let a running task finish after its caller has ended."""
 
 
 class Call(msgspec.Struct, frozen=True):
@@ -71,11 +69,7 @@ async def called_by(run: Attempt, ended: ExecutionSnapshot) -> list[Call]:
                     if each.execution.public_state is PublicState.COMPLETED
                 }
         elif info.created_at_ms >= kept_ms and not (member.outlives and has_succeeded):
-            parts = [
-                each
-                async for each in _tasks_in(run, member)
-                if each.can_be_undone and each.execution.public_state in _TO_UNDO
-            ]
+            parts = [each async for each in _tasks_in(run, member) if _may_have_deeds(each)]
             tasks = sorted((each.execution for each in parts), key=lambda each: each.completed_at_ms or 0)
             is_ordered = any(each.upstream_count for each in parts)
             found.append(Call(member.name, info.created_at_ms, tasks, is_ordered))
@@ -83,6 +77,12 @@ async def called_by(run: Attempt, ended: ExecutionSnapshot) -> list[Call]:
         replace(each, tasks=[one for one in each.tasks if one.execution_id not in undone]) for each in found
     ]
     return [each for each in left if each.tasks]
+
+
+def _may_have_deeds(task: MemberInfo) -> bool:
+    """A cancelled workflow may let a running task finish after its caller has ended, and register only then."""
+    state = task.execution.public_state
+    return state is PublicState.ACTIVE or (task.can_be_undone and state in TERMINAL_STATES)
 
 
 async def undo_called(run: Attempt, called: Call, name: str) -> None:
