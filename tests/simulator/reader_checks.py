@@ -104,7 +104,7 @@ def check_changes(outcome: Outcome, history: History) -> None:
                 history.violate("a reader misses a change", (due, names[run_id], info), run_id)
 
 
-OF_RELAYS = ("task_cancelled", "process_lost")
+OF_RELAYS = ("task_cancelled", "process_lost", "not_undone")
 
 
 def check_files(outcome: Outcome, history: History) -> None:

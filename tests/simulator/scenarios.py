@@ -98,9 +98,39 @@ def draw(seed: str) -> list[Event]:
         *_crashing(seed, kinds, items),
         *_scheduling(seed),
         *_hammered(seed, kinds, items),
+        *_spared(seed, kinds, items),
         *_scripts(seed),
         *_relays(seed, events),
     ]
+
+
+def _spared(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
+    """Return a workflow that is cancelled while calls deep below it run, which may finish. It may be rerun."""
+    chance = random.Random(f"{seed}/spared")
+    if chance.random() < 0.75:
+        return []
+    drawer = Drawer(chance, kinds, [each for each in items if each not in ("anew", "change")])
+
+    def plan(depth: int, place: str) -> list[Item]:
+        deeds = [
+            {"do": "step", "name": f"step{place}.{number}"}
+            | drawer.maybe(1, seconds=[0, 0, 1] if depth else [0, 2, 5, 8])
+            | drawer.maybe(0.5, undo=["before", "after"], local=[0, 1])
+            for number in range(2)
+        ]
+        if not depth:
+            return [*deeds, *drawer.plan(2, f"{place}.2.")[: chance.randrange(2)]]
+        call = {"do": "call", "name": f"call{place}", "kinds": chance.choices(["retried", *kinds], k=2)}
+        call |= drawer.maybe(1, how=["call", "map", "race", "workflow", "submit"], catch=[0, 1])
+        plans = [plan(chance.randrange(depth), f"{place}.3.{number}") for number in range(2)]
+        return [deeds[0], call | {"plans": plans}, deeds[1]]
+
+    flow = {"act": "submit_workflow", "id": "p", "namespace": "default", "kind": "retried", "plan": []}
+    events, at = [flow | {"plans": [plan(2, "m0"), plan(1, "m1")], "join": chance.choice(JOINS)}], 0
+    for op in ["cancel_workflow", "rerun", "cancel_workflow", "rerun"][: chance.randint(1, 4)]:
+        at += chance.randint(1, 5) if op != "rerun" else chance.choice([0.001, 2, 10])
+        events.append({"act": "operate", "run": "p", "t": at, "ops": [draw_operation(chance, [op])]})
+    return events
 
 
 def _relays(seed: str, others: list[Event]) -> list[Event]:
