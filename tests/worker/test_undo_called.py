@@ -14,6 +14,7 @@ from flowfabric.contract.flow import FlowCancel
 from flowfabric.contract.relations import CancellationPolicy
 from flowfabric.contract.states import PublicState
 from flowfabric.testing import Lab
+from flowfabric.worker.journal import Journal
 
 app = App("travel")
 happened: list[str] = []
@@ -264,6 +265,30 @@ async def test_a_task_that_registers_only_after_its_callers_end(ff: Lab, depth: 
     await ff.submit(flow)
     await ff.advance(minutes=3)
     assert sorted(happened) == ["book ferry", "book train", "release ferry", "release train"]
+
+
+@app.task
+async def booked_twice(ctx: Context) -> None:
+    await both(ctx, "ferry")
+    await ctx.step("crossing", asyncio.sleep, 60)
+    raise PermanentError("no passport")
+
+
+async def test_a_late_copy_of_a_reruns_first_request_forgets_nothing(
+    ff: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The rerun has the undone steps forgotten, does them again, and is undone again."""
+    sent, call = [], Journal._call
+    monkeypatch.setattr(Journal, "_call", lambda own, command: sent.append(command) or call(own, command))
+    run = await ff.submit(booked_twice)
+    await ff.advance(seconds=10)
+    await run.cancel()
+    await ff.advance(seconds=10)
+    await run.rerun()
+    await ff.advance(seconds=10)
+    await ff.backend.step.store(next(each for each in sent if each.forget))
+    await ff.advance(minutes=2)
+    assert happened == ["book ferry", "release ferry"] * 2
 
 
 @app.task
