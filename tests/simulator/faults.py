@@ -147,6 +147,14 @@ async def stray_requests(cluster: Cluster, chance: random.Random, seconds: float
         await pause(late_s)
 
 
+async def echoes(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    """Let each request of a lease's holder arrive a second time. It counts as stray requests."""
+    late_s = chance.choice([0.02, 1, 8])
+    with History.current.during("stray_requests"):
+        await _set_for(seconds, cluster.network, echo_s=late_s)
+        await pause(late_s)
+
+
 async def late_timers(cluster: Cluster, chance: random.Random, seconds: float) -> None:
     """Serve each timer late, as behind a backlog. Requests go on, and meet runs whose due work is not done."""
     lag_s = chance.choice([0.05, 1, 4])
@@ -245,7 +253,7 @@ ON_ANY_STORE: tuple[Cause, ...] = (
         slow_network,
         wrong_worker_clock,
         new_key,
-        *(payloads_away, payloads_missing, stray_requests, late_timers),
+        *(payloads_away, payloads_missing, stray_requests, echoes, late_timers),
     ),
 )
 ON_SIMULATED_STORE: tuple[Cause, ...] = (

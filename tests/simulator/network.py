@@ -42,6 +42,8 @@ class Network:
         self.latency_s = LATENCY_S
         self.strays = self.stray_s = 0.0
         """The share of requests that arrive after their connection has broken, and how late at most."""
+        self.echo_s = 0.0
+        """How late a second copy of each request of a lease's holder arrives at most; 0: none does."""
         self._context = contextvars.Context()
 
     def send(self, callback: Any, *args: Any) -> None:
@@ -49,6 +51,11 @@ class Network:
         Loop.current.after(
             self.random.expovariate(1 / self.latency_s), callback, *args, context=self._context
         )
+
+    def echo(self, exchange: Exchange) -> None:
+        """Let a request arrive once more, as one does that its sender had given up and repeated."""
+        exchange.break_off()
+        Loop.current.after(self.echo_s * self.random.random() ** 3, exchange.arrive, context=self._context)
 
     def disconnect(self, process: Process) -> None:
         """Break the connections of a process that has died."""
@@ -156,6 +163,8 @@ class Stores(http.HttpStores):
         """Send a call once, in place of the client's `Joiner`."""
         exchange = Exchange(self._network, operation, command)
         self._network.send(exchange.arrive)
+        if self._network.echo_s and getattr(command, "fence", None):
+            self._network.echo(Exchange(self._network, operation, command))
         timer = Loop.current.after(timeout_s, lambda: exchange.resolve(OutcomeUnknown("no reply in time")))
         try:
             reply = await exchange.answer

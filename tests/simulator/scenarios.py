@@ -258,7 +258,7 @@ def _stragglers(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
     fault = {"act": "fault", "t": 0, "seconds": SECONDS + 10}
     events = [
         fault | {"fault": name, "x": chance.randrange(10**6)}
-        for name in ("late_timers", "stray_requests", "stalled_statements")
+        for name in ("late_timers", "stray_requests", "stalled_statements", "echoes")
         if chance.random() < 0.1
     ]
     if any(each["fault"] == "late_timers" for each in events):  # members give up their last leases

@@ -80,6 +80,12 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
     overtaken = _find_overtaken_claims(history)
     # A member of a cancelled workflow may keep its lease, and is refused a new call.
     refused = {call.command.execution_id for call in history.called("flow.call") if _is_answer(call.reply)}
+    # A plain function may end just after its worker's drain has.
+    refused |= {
+        line.rpartition("execution_id=")[2].strip("'")
+        for line in history.warnings
+        if "attempt_abandoned" in line
+    }
     for run_id, run in outcome.runs.items() if not (is_unheard or history.had(*SILENCING_FAULTS)) else ():
         for event in run.lease_events if run.info.kind != scripted.KIND else ():
             if event.reason == "lease_expired" and event.lease_id not in overtaken:
