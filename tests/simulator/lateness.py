@@ -73,6 +73,8 @@ async def watch_queues(cluster: Any) -> None:
                 starts = History.current.counts[info.execution_id, "start"]
                 if info.kind.endswith("rated"):  # another run may take the room between two looks
                     starts = sum(note.kind == info.kind for note in History.current.notes["start"])
+                if _has_queue_limit():  # any run may, and a slot is kept for a while for one that is called
+                    starts = len(History.current.notes["start"])
                 pairs += [(info.execution_id, starts, claim) for claim in fitting]
         for run, _, claim in pairs:
             if (run, _, claim) in before and not _is_excused(now() - LATE_S):
@@ -80,6 +82,11 @@ async def watch_queues(cluster: Any) -> None:
                     "a run waits beside an idle worker", f"{claim.sender} at {now()}", run
                 )
         before = pairs
+
+
+def _has_queue_limit() -> bool:
+    created = History.current.requested("quota.create")
+    return any(each.quota_id == "lane:default" and each.max_running < 10 for each in created)
 
 
 def _fits(claim: Any, info: Any) -> bool:

@@ -146,7 +146,10 @@ def check_step_counts(outcome: Outcome, history: History) -> None:
     """A worker sends the number of steps only with new names. Valkey and Postgres rely on that."""
     stored: dict[tuple[str, str], Any] = {}
     anew = {each.execution_id for each in history.requested("step.restart")}
-    for call in history.called("step.store"):
+    first_calls = {id(call.command): call for call in reversed([*history.called("step.store")]) if call.is_ok}
+    for call in (
+        each for each in history.called("step.store") if first_calls.get(id(each.command), each) is each
+    ):
         command, run = call.command, call.command.execution_id
         for name in command.forget:
             stored.pop((run, name), None)

@@ -35,7 +35,7 @@ from flowfabric.contract.quota import QuotaStore
 from flowfabric.contract.schedule import SchedulePublish, ScheduleSet, ScheduleStore, ScheduleTrigger
 from flowfabric.contract.signal import SignalStore
 from flowfabric.contract.states import Durability
-from flowfabric.contract.step import StepsStore, StepStore
+from flowfabric.contract.step import StepsRestart, StepsStore, StepStore
 from flowfabric.contract.stream import StreamStore
 from flowfabric.contract.suspension import Suspend, SuspensionStore, WaitpointCreate
 from flowfabric.contract.worker import WorkerRegister, WorkerStore
@@ -73,7 +73,8 @@ DISPENSABLE: Final[Mapping[type[msgspec.Struct], tuple[str, ...]]] = {
     SchedulePublish: ("actor", "renamed"),
     ScheduleSet: ("actor", "fairness_key", "weight"),
     ScheduleTrigger: ("actor",),
-    StepsStore: ("after",),
+    StepsRestart: ("is_last",),
+    StepsStore: ("after", "is_last"),
     Suspend: ("calls",),
     WaitpointCreate: ("submitters",),
     WorkerRegister: ("tasks",),

@@ -34,7 +34,7 @@ class NewCall(NamedTuple):
 def look_up(view: View, command: FlowCall) -> FlowCalled | NewCall:
     """Answer a call that was made before; else return the id under which to create its run."""
     caller = view.the(command.execution_id)
-    refused = fencing.guard(caller.found, command.fence)
+    refused = fencing.guard_journal(caller.found, command.fence)
     if refused is not None:
         raise EarlyDecision(refused)
     known = child_id_of(command, caller.loaded)
@@ -46,7 +46,7 @@ def look_up(view: View, command: FlowCall) -> FlowCalled | NewCall:
 def calling(view: View, command: FlowCall) -> tuple[Subject, str]:
     """Return the caller, and the waitpoint that is signalled at the end of the call."""
     caller = view.the(command.execution_id)
-    refused = fencing.guard(caller.loaded, command.fence)
+    refused = fencing.guard_journal(caller.loaded, command.fence)
     if refused is not None:
         raise EarlyDecision(refused)
     if caller.record.is_last_lease and not command.undoes:

@@ -7,17 +7,27 @@ recorded, which is what lets others take over: a holder that comes back after an
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from flowfabric.contract.attempt import FencedAnswer
 from flowfabric.contract.errors import ExecutionNotActive, LeaseExpired, LeaseRevoked, Refused, StaleLease
+from flowfabric.contract.execution import ExecutionRecord
 from flowfabric.contract.payloads import Fence
 from flowfabric.contract.states import LifecyclePhase, OwnershipState
 from flowfabric.rules.decision import Decision, Loaded
+from flowfabric.rules.transitions import with_answer
 
 Reply = TypeVar("Reply")
+
+_LAST: Final = "last"
+"""In the place of a digest: the entry is a mark, and no answer."""
+
+
+class _Mark(msgspec.Struct):
+    pass
 
 
 def not_active(loaded: Loaded) -> ExecutionNotActive:
@@ -107,3 +117,26 @@ def guard(loaded: Loaded, fence: Fence | None) -> Decision[Any] | None:
     ):
         return refuse(StaleLease(lease_epoch=lease.lease_epoch))
     return None
+
+
+def guard_journal(loaded: Loaded, fence: Fence | None) -> Decision[Any] | None:
+    """As `guard`, for a step, waitpoint or call: none comes after the holder's last `step.restart`."""
+    refused = guard(loaded, fence)
+    if refused is None and has_sent_last(loaded, "step.restart"):
+        return refuse(StaleLease("the run has begun anew since", lease_epoch=loaded.record.lease_epoch))
+    return refused
+
+
+def mark_last(record: ExecutionRecord, fence: Fence | None, operation: str) -> ExecutionRecord:
+    """Remember that the holder has sent a command with `is_last`."""
+    mark = answer_of(fence, operation, _LAST, _Mark())
+    return replace(record, attempt=record.attempt and with_answer(record.attempt, mark))
+
+
+def has_sent_last(loaded: Loaded, operation: str) -> bool:
+    """Say whether the present holder has."""
+    attempt, mark = loaded.record.attempt, (operation, _LAST, loaded.record.lease_epoch)
+    answered = attempt.answered if attempt is not None else ()
+    return bool(answered) and any(
+        (each.operation, each.digest, each.lease_epoch) == mark for each in answered
+    )

@@ -7,7 +7,7 @@ import pytest
 from flowfabric.contract import limits
 from flowfabric.contract.errors import InvalidInput, JournalFull, LeaseExpired, StepConflict
 from flowfabric.contract.step import StepDone
-from tests.conformance.world import TTL_MS, World, payload
+from tests.conformance.world import TTL_MS, World, payload, retrying
 
 
 def step(name: str, text: str = "1", **fields: object) -> StepDone:
@@ -51,3 +51,17 @@ async def test_bounds(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "STEPS_MAX", 9)
     monkeypatch.setattr(limits, "JOURNAL_BYTES_MAX", 10)
     await world.refused(JournalFull, world.step.store(lease, steps=(step("c", '"123456789"'),)))
+
+
+async def test_a_delayed_copy_neither_revives_a_failure_nor_forgets_a_new_step(world: World) -> None:
+    """A step that ends after the last failure is kept all the same."""
+    lease, failure = await world.leased(policy=retrying(delay_ms=0)), StepDone(name="a", outcome="failed")
+    await world.step.store(lease, steps=(failure,))
+    await world.step.store(lease, forget=("a",), is_last=True)
+    await world.step.store(lease, steps=(failure, step("b")))
+    assert [each.name for each in (await world.step.list(lease.execution_id)).steps] == ["b"]
+    await world.execution.fail(lease)
+    lease = await world.claim_one()
+    for _ in range(2):
+        await world.step.store(lease, forget=("b",), after=2)
+        assert (await world.step.store(lease, steps=(failure, step("b")))).steps == 4
