@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from examples.typescript_worker import total
-from flowfabric import Client, Run, TaskFailed, connect
+from flowfabric import App, Client, Context, PermanentError, Run, TaskFailed, connect
 from flowfabric.client.http import HttpStores
 from flowfabric.contract.worker import WorkerList
 from flowfabric.server.run import running
@@ -75,6 +75,27 @@ async def test_tasks_of_two_languages_call_each_other(served: tuple[str, Client]
         with pytest.raises(TaskFailed, match="text: a string is needed"):
             await wrong.result(timeout=PATIENCE_S)
     await stores.close()
+
+
+async def test_an_undoing_is_not_taken_for_a_run_of_its_task(served: tuple[str, Client]) -> None:
+    """The called task in Python can be undone, so the server begins to undo its caller."""
+    (url, ff), app = served, App("python")
+
+    @app.task(name="total")
+    async def refuses(ctx: Context, numbers: list[int]) -> None:
+        await ctx.undo("nothing", lambda: None)
+        raise PermanentError("no total")
+
+    stores = HttpStores(url, token=ALL)
+    worker = Worker(stores, app, stores_factory=lambda: HttpStores(url, token=ALL))
+    async with worker, program(EXAMPLE / "main.ts", FLOWFABRIC_URL=url, FLOWFABRIC_TOKEN=WORK):
+        changes, run = await ff.changes().begin(), await ff.submit("average", numbers=[1])
+        async with asyncio.timeout(PATIENCE_S):
+            async for _ in changes:
+                if (undoing := (await run.describe()).undoing) and undoing.failure:
+                    break
+    await stores.close()
+    assert undoing.failure.category == "not_undone"
 
 
 async def test_a_life(served: tuple[str, Client]) -> None:
