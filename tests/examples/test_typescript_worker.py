@@ -70,6 +70,9 @@ async def test_tasks_of_two_languages_call_each_other(served: tuple[str, Client]
         average = await ff.submit("average", numbers=[1, 2, 6])
         greeting = await ff.submit(total.greet, name="Ada")
         wrong = await ff.submit("shout", txt=1)
+        flow = total.app.workflow("twice")
+        twice = await ff.submit(flow.add("shout", text=flow.add(total.greet, name="Ben").result))
+        assert await twice.result(timeout=PATIENCE_S) == "HELLO BEN"
         assert await average.result(timeout=PATIENCE_S) == 3
         assert await greeting.result(timeout=PATIENCE_S) == "HELLO ADA"
         with pytest.raises(TaskFailed, match="text: a string is needed"):

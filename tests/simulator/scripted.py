@@ -56,9 +56,13 @@ def command_of(event: dict[str, Any], run: Any) -> ExecutionCreate | FlowCreate:
     if not others:
         return ExecutionCreate(execution_id=run, **_fields(last))
     members = [FlowMember(name=str(number), **_fields(each)) for number, each in enumerate(others)]
-    after = tuple(After(each.name) for each in members)
+    after = tuple(After(each.name, f"/results/{each.name}") for each in members)
     join = msgspec.convert({"name": "last", "kind": KIND} | event.get("join", {}), FlowMember)
-    members.append(msgspec.structs.replace(join, after=after, **_fields(last)))
+    members.append(
+        msgspec.structs.replace(
+            join, after=after, **_fields(last | {"results": {each.name: None for each in members}})
+        )
+    )
     return FlowCreate(flow_id=run, flow_kind="workflow", members=tuple(members))
 
 
@@ -117,7 +121,10 @@ class Moves:
 
     async def make(self) -> None:
         task, began = self.task, now()
-        plan, is_held = json.loads(task.input_payload.data)["plan"], True
+        script, is_held = json.loads(task.input_payload.data), True
+        plan = script["plan"]
+        if "results" in script and not any(script["results"].values()):
+            History.current.violate("a member lacks the results of others", script, task.execution_id)
         self.note("moves")
         while is_held and not task.lost.is_set():
             worked_until = now()

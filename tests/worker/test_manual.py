@@ -8,6 +8,7 @@ from operator import attrgetter
 import pytest
 from msgspec.structs import replace
 
+from flowfabric import App, Client
 from flowfabric.client.http import HttpStores
 from flowfabric.contract.backend import Backend, Stores
 from flowfabric.contract.errors import (
@@ -40,6 +41,17 @@ from tests.worker.rig import Rig, opened, until
 
 def client(stores: Stores, **options: object) -> WorkerClient:
     return WorkerClient(stores, worker_id="w", **options)  # pyright: ignore[reportArgumentType]
+
+
+async def test_a_member_gets_the_results_that_it_waits_for(backend: Backend) -> None:
+    """Its lease has null in their places."""
+    flow = App("sums").workflow("sums")
+    await Client(backend).submit(flow.add("second", numbers=[1, flow.add("first").result]))
+    async with client(backend) as worker:
+        await (await worker.claim_next()).complete(b"2")
+        second = await worker.claim_next()
+        assert second.input_payload == Payload(b'{"numbers":[1,2]}')
+        await second.complete()
 
 
 async def test_a_task_is_claimed_and_completed(backend: Backend, rig: Rig) -> None:
