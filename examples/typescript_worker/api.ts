@@ -90,8 +90,10 @@ export const sleep = (ms: number) => new Promise<void>((resolve) => setTimeout(r
 const place = (path: string, ids: Ids) => path.replace(/{(\w+)}/g, (_, name) => encodeURIComponent(ids[name]!));
 
 /** Payloads are JSON, or bytes: these are base64 under a name of their own. */
-export const payload = (of: any, name: string): any =>
-  of[`${name}_base64`] === undefined ? of[name] : Buffer.from(of[`${name}_base64`], "base64");
+export function payload(of: any, name: string): any {
+  if (of[name]?.$flowfabric) throw new Refused("payload_decode_error", `the ${name} is encrypted or large, and this code reads only plain values`);
+  return of[`${name}_base64`] === undefined ? of[name] : Buffer.from(of[`${name}_base64`], "base64");
+}
 export const written = (name: string, value: unknown): object =>
   value instanceof Uint8Array ? { [`${name}_base64`]: Buffer.from(value).toString("base64") } : { [name]: value ?? null };
 

@@ -55,8 +55,7 @@ export class Context {
 
   /** Do something once per run: later attempts get what it returned. */
   async step<T>(name: string, work: () => Promise<T> | T): Promise<T> {
-    if (this.#names.has(name)) throw new PermanentError(`two steps are called ${name}`);
-    this.#names.add(name);
+    this.#take(`step ${name}`);
     const { execution_id } = this.lease;
     this.#kept ??= this.#api.get("/v1/executions/{execution_id}/steps", { execution_id })
       .then(({ steps }) => new Map(steps.map((step: Schemas["StepInfo"]) => [step.name, step])));
@@ -70,6 +69,7 @@ export class Context {
 
   /** Run another task, of any language, and return its result. This task function ends meanwhile, and starts from its top then. */
   async call(kind: string, input: unknown = {}, name = kind): Promise<any> {
+    this.#take(`call ${name}`);
     const members = [{ name, kind, ...written("input", input) }];
     const { child_id, has_ended, waitpoint } = await this.held("/v1/executions/{execution_id}/call", { name, members });
     if (!has_ended) {
@@ -80,6 +80,12 @@ export class Context {
       this.signal.throwIfAborted();
     }
     return new Client(this.#api).result(child_id);
+  }
+
+  /** A second use of a name would get the result of the first. */
+  #take(name: string): void {
+    if (this.#names.has(name)) throw new PermanentError(`${name} is used twice: give each a name of its own`);
+    this.#names.add(name);
   }
 
   /** Tell the task to stop. */

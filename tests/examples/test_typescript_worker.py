@@ -115,6 +115,12 @@ async def test_a_life(served: tuple[str, Client]) -> None:
         assert (info.alive, info.slots, info.leases) == (True, 2, 1)
         await run.cancel("enough")
         assert b'"why":"cancelled"' in await says(process, b'"handler_stopped"')
+        with pytest.raises(TaskFailed, match="call echoes is used twice"):
+            await (await ff.submit("calls_twice")).result(timeout=PATIENCE_S)
+        with pytest.raises(TaskFailed, match="the input is encrypted or large"):
+            await (await ff.submit("echoes", **{"$flowfabric": {"sealed": "k:AA=="}})).result(
+                timeout=PATIENCE_S
+            )
         process.send_signal(signal.SIGTERM)
         assert await asyncio.wait_for(process.wait(), PATIENCE_S) == 0
     assert (await ff.stores.worker.list(WorkerList())).workers == ()

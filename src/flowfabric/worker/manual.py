@@ -125,8 +125,8 @@ class WorkerClient:
         After a transport error the next call asks again with the same claim id and gets the lease granted then.
         Several calls may wait at once; each counts as a task that is held.
 
-        Raises: `WorkerAtCapacity` when as many tasks are held as may be; nothing was asked for then. `Corrupt` when
-        this program cannot read the input: the lease runs out, and another worker gets the task.
+        Raises: `WorkerAtCapacity` when as many tasks are held as may be; nothing was asked for then. `Corrupt`,
+        `PayloadTooLarge` or `ExecutionNotTerminal` when the input cannot be read: the lease runs out then.
         """
         with self._place() as keeper:
             first_asked_at: float | None = None

@@ -25,6 +25,7 @@ const worker = new Worker(url!, { name: "node", token, slots: 2, leaseTtlMs: 1_5
     return ctx.lease.attempt_index;
   }, retries)
   .task("cuts", () => "\u{1F600}".slice(0, 1), retries)
+  .task("calls_twice", async (ctx) => [await ctx.call("echoes", 1), await ctx.call("echoes", 2)])
   .task("echoes", (_, input) => input);
 
 process.once("SIGTERM", () => worker.stop());
