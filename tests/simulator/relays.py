@@ -77,6 +77,7 @@ async def _hop(ctx: Context, hop: str, name: str, file: File) -> File:
         case "show":
             await ctx.stream({name: file})
             History.current.note("shows", ctx.execution_id)
+            await ctx.sleep(name, 1)
         case "sleep":
             await ctx.sleep(name, 3)
         case "fail" if not ctx.retry_count:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from flowfabric import App, Client, Context, PermanentError
@@ -11,6 +13,11 @@ from tests.worker.rig import Rig
 
 app = App("months")
 happened: list[str] = []
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    return app
 
 
 @pytest.fixture(autouse=True)
@@ -66,6 +73,55 @@ async def test_a_registration_of_an_earlier_start_outlasts_a_new_beginning(rig: 
         run = await rig.submit(trial, how=how)
         await rig.undoer(run, PublicState.COMPLETED)
     assert happened == ["refund"]
+
+
+@app.task
+async def chat(ctx: Context, how: str, life: int = 0) -> None:
+    """Pay first, and take one message in each life."""
+
+    async def take() -> str:
+        if how == "inbox":
+            return (await ctx.inbox("user").get()).value
+        if how == "callback" and not life:
+            return (await (await ctx.callback("user")).wait()).value
+        return (await ctx.wait_for_signal("user")).value
+
+    if not life:
+        await ctx.step("pay", asyncio.sleep, 10)
+        await ctx.undo("pay", refund)
+    message = await take()
+    await ctx.step("answer", happened.append, message)
+    if not life:
+        await ctx.begin_anew(how=how, life=1)
+
+
+@pytest.mark.parametrize("how", ["inbox", "wait", "callback"])
+async def test_a_rerun_that_goes_back_uses_up_no_later_message(ff, how: str) -> None:
+    """Its stored waits were answered by signals that left with the first new beginning."""
+    run = await ff.submit(chat, how)
+    await ff.advance(minutes=1)
+    await run.signal("user", "first")
+    await run.cancel()
+    await ff.advance(minutes=1)
+    await ff.client.run(run.id).rerun()
+    await ff.client.run(run.id).signal("user", "second")
+    await ff.advance(seconds=1)
+    assert not (await ff.backend.maintenance.fsck()).findings
+    await ff.advance(minutes=1)
+    assert happened == ["first", "refund", "second"]
+
+
+async def test_a_rerun_that_goes_back_is_undone_before_it_reaches_its_stored_steps(ff) -> None:
+    """The task has not changed, although it has not asked for them."""
+    run = await ff.submit(chat, "wait")
+    await ff.advance(minutes=1)
+    await run.signal("user", "first")
+    for _ in range(2):
+        await run.cancel()
+        await ff.advance(minutes=1)
+        assert (await ff.client.run(run.id).describe()).undoing.public_state is PublicState.COMPLETED
+        await ff.client.run(run.id).rerun()
+        await ff.advance(seconds=1)
 
 
 async def test_months_are_undone_and_done_again(rig: Rig) -> None:
