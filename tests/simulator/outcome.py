@@ -102,6 +102,10 @@ class Outcome:
             return self.runs[run].info.replay_count > 0
         return bool(self._restarted) or self._any_restarted or run in self._leased_as_rerun
 
+    def called_off(self) -> set[str | None]:
+        """Return the runs with an undoing that was cancelled."""
+        return {run.info.tags.get(UNDOES_TAG) for run in self.runs.values() if run.state == "cancelled"}
+
     def was_reopened(self, run: Run) -> bool:
         """Whether a run is a member, and the rerun of another one may have held it back."""
         return run.info.flow_id is not None and (bool(self._restarted) or self._any_restarted)

@@ -14,9 +14,11 @@ from flowfabric.contract.states import TERMINAL_STATES
 from flowfabric.worker.replay.timers import EXPIRED
 from tests.simulator.clients import BY_OPERATOR
 from tests.simulator.history import History
+from tests.simulator.limit_checks import lease_span
 from tests.simulator.loop import now
 from tests.simulator.outcome import NEVER, Outcome
 from tests.simulator.store import RETENTION_MS
+from tests.simulator.task_checks import is_calm
 from tests.simulator.tasks import OPTIONS
 
 
@@ -117,7 +119,7 @@ def check_reruns(outcome: Outcome, history: History) -> None:
     """A rerun does not get the result of a step or call that was undone."""
     undone = defaultdict(list)
     # A function may go on after its undoing is cancelled, and nothing stores its end then.
-    cancelled = {run.info.tags.get(UNDOES_TAG) for run in outcome.runs.values() if run.state == "cancelled"}
+    cancelled = outcome.called_off()
     for note in (each for each in history.notes["undone"] if each.run not in cancelled):
         undone[note.run, note.name].append(note.t)
     past = {(note.run, note.start) for note in history.notes["start"] if note.is_past}
@@ -402,13 +404,21 @@ def check_undoing(outcome: Outcome, history: History) -> None:
 
 def check_undoing_of_reruns(outcome: Outcome, history: History) -> None:
     """A rerun that does not succeed either is undone as well: each promise is followed by its undoing."""
+
+    def is_live(note: Any) -> bool:
+        """A frozen worker may repeat a stored promise long after its lease has ended."""
+        span = lease_span(outcome, note)
+        return not note.is_past and not (span and outcome.is_exact and span[1] < note.t - 0.5)
+
     last_at = {
         event: {
-            (note.run, note.name): note.t for note in history.notes[event] if not getattr(note, "is_past", 0)
+            (note.run, note.name): note.t
+            for note in history.notes[event]
+            if event == "undone" or is_live(note)
         }
         for event in ("promised", "undone")
     }
-    called_off = {run.info.tags.get(UNDOES_TAG) for run in outcome.runs.values() if run.state == "cancelled"}
+    called_off = outcome.called_off()
     for (run_id, name), promised_at in last_at["promised"].items():
         run = outcome.runs.get(run_id)
         if run is None or run.state == "completed" or not run.info.replay_count or run_id in called_off:
@@ -417,6 +427,19 @@ def check_undoing_of_reruns(outcome: Outcome, history: History) -> None:
             has_succeeded = any(each.state.value == "ended_success" for each in run.attempts)
             if last_at["undone"].get((run_id, name), 0) < promised_at and not has_succeeded:
                 history.violate("a rerun is not undone", name, run_id)
+
+
+def check_undoing_once(outcome: Outcome, history: History) -> None:
+    """Where nothing has failed, a step is not undone again before its task has come to it again."""
+    past = {(note.run, note.start) for note in history.notes["start"] if note.is_past}
+    promised = [note for note in history.notes["promising"] if (note.run, note.start) not in past]
+    undone = defaultdict(list)
+    for note in history.notes["undone"] if is_calm(history) else ():
+        undone[note.run, note.name].append(note.t)
+    for (run, name), times in undone.items():
+        attempts = {(note.attempt, note.life) for note in promised if (note.run, note.name) == (run, name)}
+        if len(times) > max(1, len(attempts)) and run not in outcome.called_off():
+            history.violate("a step is undone more often than it was done", (name, times), run)
 
 
 def check_undo_calls(outcome: Outcome, history: History) -> None:

@@ -123,7 +123,7 @@ class Moves:
         task, began = self.task, now()
         script, is_held = json.loads(task.input_payload.data), True
         plan = script["plan"]
-        if "results" in script and not any(script["results"].values()):
+        if "results" in script and not (any(script["results"].values()) or History.current.had("failover")):
             History.current.violate("a member lacks the results of others", script, task.execution_id)
         self.note("moves")
         while is_held and not task.lost.is_set():

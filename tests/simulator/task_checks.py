@@ -161,7 +161,7 @@ def check_starts_end(outcome: Outcome, history: History) -> None:
 
 def check_step_keys(outcome: Outcome, history: History) -> None:
     """A step keeps its key until it is rerun. It has a new one once it is undone, and shares it with no other."""
-    cancelled = {run.info.tags.get(UNDOES_TAG) for run in outcome.runs.values() if run.state == "cancelled"}
+    cancelled = outcome.called_off()
     of_key: dict[str, Any] = {}
     of_step: dict[tuple[str, str, int], Any] = {}
     for note in history.notes["keyed"]:

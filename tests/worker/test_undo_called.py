@@ -292,6 +292,38 @@ async def test_a_late_copy_of_a_reruns_first_request_forgets_nothing(
 
 
 @app.task
+async def paid(ctx: Context, how: str) -> None:
+    async def local() -> None:
+        await release_slowly("ferry", 20)
+
+    await ctx.step("ferry", book, "ferry")
+    await (ctx.undo("ferry", local) if how == "local" else ctx.undo("ferry", release_slowly, "ferry", 20))
+    if how == "anew":
+        await ctx.begin_anew(how="stored")
+    await ctx.wait_for_signal("never")
+
+
+@pytest.mark.parametrize("how", ["stored", "local", "anew"])
+@pytest.mark.parametrize("seconds", [5, 120])
+async def test_a_rerun_that_ends_before_it_begins_undoes_nothing_again(
+    ff: Lab, how: str, seconds: int
+) -> None:
+    """The workflow's rerun does not wait for the first undoing. The next rerun has deeds of its own."""
+    run = ff.client.run((await ff.submit(app.workflow("trip").add(paid, how))).id)
+    await ff.advance(seconds=1)
+    booked = len(happened)
+    await run.cancel()
+    await ff.advance(seconds=seconds)
+    for is_begun in (False, True):
+        await run.rerun()
+        if is_begun:
+            await ff.advance(seconds=1)
+        await run.cancel()
+        await ff.advance(minutes=3)
+        assert happened == (["book ferry"] * booked + ["release ferry"] * booked) * (1 + is_begun)
+
+
+@app.task
 async def second_choice(ctx: Context, first: str) -> None:
     """Go on after a step that fails or is cut off, and stop right after a local function is registered."""
 
