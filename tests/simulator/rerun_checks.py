@@ -55,4 +55,31 @@ def check_work(outcome: Outcome, history: History) -> None:
                 break
 
 
-CHECKS = [check_values, check_work]
+def check_messages_of_reruns(outcome: Outcome, history: History) -> None:
+    """A run that is rerun after an end without success passes over no message in any of its lives."""
+    dropped = {
+        command.execution_id
+        for _, name, command in history.requests
+        if name == "execution.complete" or getattr(command, "from_step", None)
+        if getattr(command, "fence", None) is None
+    }
+    for run_id, run in outcome.runs.items():
+        has_succeeded = any(each.state.value == "ended_success" for each in run.attempts[:-1])
+        if (
+            not run.info.replay_count
+            or has_succeeded
+            or run_id in dropped
+            or not outcome.knows_its_steps(run_id)
+        ):
+            continue
+        taken = {(note.name, note.value) for note in history.notes["takes"] if note.run == run_id}
+        sent = [note for note in history.notes["signalled"] if note.run == run_id and note.key == note.value]
+        for note in sent:
+            later = (each for each in sent if each.name == note.name and each.began > note.t)
+            if (note.name, note.value) not in taken and any(
+                (each.name, each.value) in taken for each in later
+            ):
+                history.violate("a rerun passes over a message", note, run_id)
+
+
+CHECKS = [check_messages_of_reruns, check_values, check_work]

@@ -222,6 +222,10 @@ def _revived(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
     plan = [*life("m0"), *anew, *life("m1"), {"do": "wait", "name": "wait"}]
     run = {"act": "submit", "id": "v", "namespace": "default", "kind": chance.choice(kinds), "plan": plan}
     events, at = [run], 0
+    if anew and chance.random() < 0.5:  # a conversation goes on in the next life
+        plan[plan.index(anew[0])] = {"do": "inbox", "name": "inbox", "count": 2, "timeout": 5, "anew": 1}
+        message = {"act": "operate", "run": "v", "ops": [{"op": "signal", "x": 1, "wait": "inbox"}]}
+        events += [message | {"t": each} for each in (0, 1, *chance.sample(range(2, SECONDS), 6))]
     for op in ["cancel", "rerun", "cancel", "rerun"][: chance.randint(2, 4)]:
         at += chance.randint(1, 12) if op == "cancel" else 16
         events.append({"act": "operate", "run": "v", "t": at, "ops": [{"op": op, "x": 0}]})

@@ -122,7 +122,10 @@ async def check_sweep(cluster: Any, history: History) -> None:
         found = repr(await asyncio.gather(*reads, return_exceptions=True))
         if gone := {*map(folder_of, re.findall(r'"run":"([^"]+)","digest"', found))} - folders - unsure:
             history.violate("a large value is removed too soon", gone, info.execution_id)
-    is_too_soon = history.had("clock_jump") and not history.notes["submitted"]  # no retention has passed
+    # Without a run that is kept for long, the clock may still be behind the files.
+    is_too_soon = history.had("clock_jump") and all(
+        note.kind == "brief" for note in history.notes["submitted"]
+    )
     if folders and not runs and not is_too_soon:
         history.violate("large values outlast their runs", folders)
 

@@ -418,6 +418,7 @@ class Interpreter(Cooperating):
         for _ in range(item["count"]):
             try:
                 messages.append((await _result(inbox.get(timeout=item["timeout"]))).value)
+                self.note("takes", name=item["name"], value=messages[-1])
             except SignalTimeout:
                 messages.append("late")
         if "anew" in item and self.life == 0:  # the conversation goes on in the next life
