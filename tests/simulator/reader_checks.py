@@ -109,8 +109,9 @@ OF_RELAYS = ("task_cancelled", "process_lost", "not_undone")
 
 def check_files(outcome: Outcome, history: History) -> None:
     """A file has its content wherever it is passed, and only a cancel keeps a run from passing it on."""
-    is_hidden = history.had("payloads_missing")
+    missing = [each for each in history.faults if each.name == "payloads_missing"]
     for note in history.notes["reads"]:
+        is_hidden = any(each.began <= note.t <= each.ended for each in missing)
         if note.problem and not (is_hidden and "is not in" in str(note.problem)):
             history.violate("a file has lost its content", note, note.run)
     for run_id, run in outcome.runs.items():
@@ -123,7 +124,7 @@ def check_files(outcome: Outcome, history: History) -> None:
             history.violate("a run that passes a file fails", run.result, run_id)
         shown = [(each.attempt_index, *each.value) for each in run.frames if run.info.kind in relays.KINDS]
         is_one_life = not history.counts[run_id, "note relays_anew"] and outcome.is_one_story(run_id)
-        if len(shown) > len({*shown}) and is_one_life and not is_hidden:
+        if len(shown) > len({*shown}) and is_one_life:
             history.violate("a frame with a file is written again", shown, run_id)
 
 

@@ -431,8 +431,7 @@ def check_undoing_of_reruns(outcome: Outcome, history: History) -> None:
 
 def check_undoing_once(outcome: Outcome, history: History) -> None:
     """Where nothing has failed, a step is not undone again before its task has come to it again."""
-    past = {(note.run, note.start) for note in history.notes["start"] if note.is_past}
-    promised = [note for note in history.notes["promising"] if (note.run, note.start) not in past]
+    promised = history.notes["promising"]
     undone = defaultdict(list)
     for note in history.notes["undone"] if is_calm(history) else ():
         undone[note.run, note.name].append(note.t)

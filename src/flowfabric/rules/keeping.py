@@ -19,8 +19,12 @@ def kept_until_ms(view: View, subject: Subject, parent: Subject | None) -> int:
         return limits.TIMESTAMP_MAX_MS
     if is_flow(subject) and not parent.has_succeeded:  # a rerun goes on with it, and no `keep` applies to it
         until_ms = max(until_ms, view.now_ms + _retention_ms(parent))
-    # A rerun reads in the undoing which steps to do again.
-    if is_flow(parent) or (subject.relations.undoes and parent.relations.was_undone):
+    # A rerun reads in the undoing which steps to do again, and the next undoing which called tasks to leave out.
+    if (
+        is_flow(parent)
+        or parent.relations.undoes
+        or (subject.relations.undoes and parent.relations.was_undone)
+    ):
         until_ms = max(until_ms, parent.record.retention_due_at_ms or 0)
     if _is_for_undoing(subject, parent):
         until_ms = max(until_ms, _to_undo_until_ms(view, subject, parent))
