@@ -11,13 +11,14 @@ import json
 import random
 from collections.abc import Iterable
 
+from tests.simulator import meetings
 from tests.simulator.bounds import SMALL
 from tests.simulator.clients import ON_NAMESPACES, ON_RUNS
 from tests.simulator.drawer import ITEMS, JOINS, SECONDS, Drawer, Event, draw_operation
 from tests.simulator.faults import FAULTS
 from tests.simulator.relays import draw_route
 from tests.simulator.scripted import draw_script
-from tests.simulator.tasks import BUDGET, OPTIONS, PAID, RENAMED, Item
+from tests.simulator.tasks import OPTIONS, PAID, RENAMED, Item
 
 SUBMISSIONS, WIDE = 16, 9
 EXPOSED = {"deploy": [*RENAMED], "canary": ["careful", *RENAMED], "lossy_network": ["paid"]}
@@ -87,8 +88,7 @@ def draw(seed: str) -> list[Event]:
             events.append(event | {"seconds": chance.choice([0.2, 3, 8])})
     return [
         *events,
-        *_meetings(events),
-        *_meetings_with_operators(events),
+        *meetings.runs_for(events),
         *_without_keys(seed, events),
         *_at_scale(seed, kinds, items, operations_on_runs),
         *_stepwise(seed, kinds, items),
@@ -179,6 +179,11 @@ def _scripts(seed: str) -> list[Event]:
             | drawer.maybe(0.6, below=range(10**6))
             for _ in range(chance.choice([0, 3, 12]))
         ]
+    for run in ("x6", "x7", "x8")[: 3 * (chance.random() < 0.3)]:  # answered waits under a full quota
+        plan = [{"do": "work", "seconds": 1}, {"do": "wait", "until": "one"}, {"do": "work", "seconds": 3}]
+        script = {"plan": plan, "policy": {"quota_ids": ["gate"]}}
+        events.append({"act": "submit_script", "id": run, "scripts": [script]})
+        events.append({"act": "operate", "run": run, "ops": [{"op": "signal", "x": 0, "wait": "wait"}]})
     return events
 
 
@@ -272,6 +277,10 @@ def _stragglers(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
         flow = {"act": "submit_workflow", "id": "l", "namespace": "default", "kind": "retried", "plan": []}
         cancel = {"act": "operate", "run": "l", "t": 1, "ops": [draw_operation(chance, ["cancel_workflow"])]}
         events += [flow | {"plans": plans, "join": "all"}, cancel]
+    if any(each.get("fault") == "echoes" for each in events):  # the copy of a step meets a new beginning
+        plan = [{"do": "step", "name": "step", "seconds": 0}, {"do": "anew", "name": "anew", "repeats": 1}]
+        run = {"act": "submit", "namespace": "default", "kind": "simple", "plan": plan}
+        events += [run | {"id": f"n{number}", "t": number} for number in range(4)]
     return events
 
 
@@ -336,71 +345,6 @@ def _redone(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
     plans = {"before": drawer.plan(0, ""), "plan": drawer.plan(1, "m0.")}
     plans = json.loads(json.dumps(plans), object_hook=lambda item: {k: item[k] for k in item if k != "undo"})
     return [{"act": "redo", "id": "d", "namespace": "default", "kind": "retried", **plans}]
-
-
-def _meetings(events: list[Event]) -> list[Event]:
-    """Return runs for rare meetings: with missing results, a budget that changes, a deploy, a retry, a slow thread."""
-    run = {"act": "submit", "namespace": "default", "kind": "paid", "t": 0}
-    refused = {"do": "spend", "name": "spend", "tokens": 1, "seconds": 0, "reserve": BUDGET + 1, "catch": 1}
-    stored = {"do": "step", "name": "step" * 30, "seconds": 0}  # its result is large
-    failing = {"do": "step", "name": "step", "seconds": 1, "failures": 2}
-    found = []
-    for each in events:
-        if each.get("on_hard_limit") == "fail":
-            found.append(run | {"plan": [refused, {"do": "wait", "name": "wait"}]})
-        elif each.get("on_hard_limit") == "ask":
-            items = [refused | {"unique": 1}, refused | {"name": "spend1", "reserve": 1, "unique": 1}]
-            plan = [{"do": "gather", "name": "gather", "items": items}, {"do": "wait", "name": "wait"}]
-            found.append(run | {"plan": plan})
-        elif each.get("fault") == "payloads_missing":
-            plan = [stored, {"do": "sleep", "name": "sleep", "seconds": 1}]
-            found.append(run | {"kind": "simple", "plan": plan, "t": max(0, each["t"] - 1)})
-        elif each.get("id") == "r3" and '"finally"' in json.dumps(each):
-            plan = [{"do": "except", "name": "except", "items": [failing]}]
-            found.append(run | {"kind": "retried", "plan": plan})
-        elif each.get("id") == "r3" and '"collect"' in json.dumps(each):
-            retried = {"name": "step1", "seconds": 2, "failures": 1, "retries": 3, "backoff": 1}
-            items = [failing, failing | retried, {"do": "step", "name": "step2", "seconds": 8}]
-            plan = [{"do": "collect", "name": "collect", "items": items, "raises": 1}]
-            found.append(run | {"kind": "retried", "plan": plan})
-        elif each.get("id") == "r3" and '"hold"' in json.dumps(each):
-            call = {"do": "call", "how": "call", "catch": 0, "unnamed": 1, "kinds": ["simple"], "plans": [[]]}
-            items = [failing, *(call | {"name": f"call{number}"} for number in range(3))]
-            found.append(run | {"kind": "retried", "plan": [{"do": "hold", "name": "hold", "items": items}]})
-        elif each.get("id") == "r6" and '"spend"' in json.dumps(each):
-            paying = {"do": "spend", "name": "paying", "tokens": 1, "seconds": 1}
-            items = [paying, {"do": "delay", "name": "delay", "seconds": 1}]
-            found.append(run | {"plan": [{"do": "gather", "name": "gather", "items": items}]})
-        elif each.get("id") == "r4" and '"blocking"' in json.dumps(each):
-            slow = {"seconds": 9, "blocking": 1, "retries": 0, "backoff": 1, "timeout": 2, "undo": "before"}
-            found.append(run | {"kind": "simple", "plan": [failing | slow | {"keyed": 1}]})
-    for deploy in [each for each in events if each.get("fault") == "deploy"][:1]:
-        call = {"do": "call", "name": "call", "how": "call", "catch": 0, "unnamed": 1, "kinds": [*RENAMED]}
-        call["plans"] = [[{"do": "sleep", "name": "sleep", "seconds": 8}]]
-        plan = [{"do": "gather", "name": "gather", "items": [call, failing]}]
-        found.append(run | {"kind": "retried", "plan": plan, "t": max(0, deploy["t"] - 1)})
-    return [each | {"id": f"a{number}"} for number, each in enumerate(found)]
-
-
-def _meetings_with_operators(events: list[Event]) -> list[Event]:
-    """Return runs that an operator meets after an outer step, and after the undoing of a step with a key."""
-    step = {"do": "step", "name": "step", "seconds": 0}
-    slow = step | {"name": "slow", "seconds": 8}
-    meetings = {
-        "nested": ({"do": "nested", "name": "nested", "items": [step]}, {4: "save_history"}),
-        "keyed": (step | {"keyed": 1, "undo": "before"}, {4: "cancel", 20: "rerun"}),
-    }
-    sample, found = json.dumps([each for each in events if each.get("id") == "r5"]), []
-    for name, (item, operations) in meetings.items():
-        if f'"{name}"' in sample:
-            found.append(
-                {"act": "submit", "id": name, "namespace": "default", "kind": "simple", "plan": [item, slow]}
-            )
-            found += [
-                {"act": "operate", "run": name, "t": at, "ops": [{"op": op, "x": 0}]}
-                for at, op in operations.items()
-            ]
-    return found
 
 
 def _without_keys(seed: str, events: list[Event]) -> list[Event]:

@@ -1,0 +1,96 @@
+"""Fixed runs for meetings that drawn ones have too seldom. The drawn events of a scenario decide which it gets."""
+
+from __future__ import annotations
+
+import json
+
+from tests.simulator.drawer import Event
+from tests.simulator.tasks import BUDGET, RENAMED
+
+
+def runs_for(events: list[Event]) -> list[Event]:
+    return [*_meetings(events), *_meetings_with_operators(events)]
+
+
+def _meetings(events: list[Event]) -> list[Event]:
+    """Return runs for rare meetings: with missing results, a budget that changes, a deploy, a retry, a slow thread."""
+    run = {"act": "submit", "namespace": "default", "kind": "paid", "t": 0}
+    refused = {"do": "spend", "name": "spend", "tokens": 1, "seconds": 0, "reserve": BUDGET + 1, "catch": 1}
+    stored = {"do": "step", "name": "step" * 30, "seconds": 0}  # its result is large
+    failing = {"do": "step", "name": "step", "seconds": 1, "failures": 2}
+    found = []
+    for each in events:
+        if each.get("on_hard_limit") == "fail":
+            found.append(run | {"plan": [refused, {"do": "wait", "name": "wait"}]})
+        elif each.get("on_hard_limit") == "ask":
+            items = [refused | {"unique": 1}, refused | {"name": "spend1", "reserve": 1, "unique": 1}]
+            plan = [{"do": "gather", "name": "gather", "items": items}, {"do": "wait", "name": "wait"}]
+            found.append(run | {"plan": plan})
+        elif each.get("fault") == "payloads_missing":
+            plan = [stored, {"do": "sleep", "name": "sleep", "seconds": 1}]
+            found.append(run | {"kind": "simple", "plan": plan, "t": max(0, each["t"] - 1)})
+        elif each.get("id") == "r3" and '"finally"' in json.dumps(each):
+            plan = [{"do": "except", "name": "except", "items": [failing]}]
+            found.append(run | {"kind": "retried", "plan": plan})
+        elif each.get("id") == "r3" and '"collect"' in json.dumps(each):
+            retried = {"name": "step1", "seconds": 2, "failures": 1, "retries": 3, "backoff": 1}
+            items = [failing, failing | retried, {"do": "step", "name": "step2", "seconds": 8}]
+            plan = [{"do": "collect", "name": "collect", "items": items, "raises": 1}]
+            found.append(run | {"kind": "retried", "plan": plan})
+        elif each.get("id") == "r3" and '"hold"' in json.dumps(each):
+            call = {"do": "call", "how": "call", "catch": 0, "unnamed": 1, "kinds": ["simple"], "plans": [[]]}
+            items = [failing, *(call | {"name": f"call{number}"} for number in range(3))]
+            found.append(run | {"kind": "retried", "plan": [{"do": "hold", "name": "hold", "items": items}]})
+        elif each.get("id") == "r6" and '"spend"' in json.dumps(each):
+            paying = {"do": "spend", "name": "paying", "tokens": 1, "seconds": 1}
+            items = [paying, {"do": "delay", "name": "delay", "seconds": 1}]
+            found.append(run | {"plan": [{"do": "gather", "name": "gather", "items": items}]})
+        elif each.get("id") == "r4" and '"blocking"' in json.dumps(each):
+            slow = {"seconds": 9, "blocking": 1, "retries": 0, "backoff": 1, "timeout": 2, "undo": "before"}
+            found.append(run | {"kind": "simple", "plan": [failing | slow | {"keyed": 1}]})
+    for deploy in [each for each in events if each.get("fault") == "deploy"][:1]:
+        call = {"do": "call", "name": "call", "how": "call", "catch": 0, "unnamed": 1, "kinds": [*RENAMED]}
+        call["plans"] = [[{"do": "sleep", "name": "sleep", "seconds": 8}]]
+        plan = [{"do": "gather", "name": "gather", "items": [call, failing]}]
+        found.append(run | {"kind": "retried", "plan": plan, "t": max(0, deploy["t"] - 1)})
+    return [each | {"id": f"a{number}"} for number, each in enumerate(found)]
+
+
+def _meetings_with_operators(events: list[Event]) -> list[Event]:
+    """Return runs that an operator meets after an outer step, and after the undoing of a step with a key."""
+    step = {"do": "step", "name": "step", "seconds": 0}
+    slow = step | {"name": "slow", "seconds": 8}
+    meetings = {
+        "nested": ({"do": "nested", "name": "nested", "items": [step]}, {4: "save_history"}),
+        "keyed": (step | {"keyed": 1, "undo": "before"}, {4: "cancel", 20: "rerun"}),
+    }
+    sample, found = json.dumps([each for each in events if each.get("id") == "r5"]), []
+    for name, (item, operations) in meetings.items():
+        if f'"{name}"' in sample:
+            found.append(
+                {"act": "submit", "id": name, "namespace": "default", "kind": "simple", "plan": [item, slow]}
+            )
+            found += [
+                {"act": "operate", "run": name, "t": at, "ops": [{"op": op, "x": 0}]}
+                for at, op in operations.items()
+            ]
+    if '"local": 1' in json.dumps([each for each in events if each.get("id") == "r8"]):
+        found += _late_deeds()
+    return found
+
+
+def _late_deeds() -> list[Event]:
+    """Return workflows with a deed: one is cancelled again before its rerun begins, one above a late registration."""
+    deed = {"do": "step", "name": "deed", "seconds": 0, "undo": "after"}
+    slow, call = {"do": "step", "name": "slow", "seconds": 4}, {"do": "call", "how": "call", "catch": 0}
+    plan = [slow, deed]
+    for name in ("call1", "call0"):
+        plan = [call | {"name": name, "kinds": ["simple"], "plans": [plan]}]
+    flow = {"act": "submit_workflow", "namespace": "default", "kind": "simple", "plan": [], "join": "all"}
+    operations = [("again", 1, "cancel"), ("again", 2, "rerun"), ("again", 3, "cancel")]
+    operations.append(("above", 1, "cancel_workflow"))
+    return [
+        flow | {"id": "again", "plans": [[deed, slow]]},
+        flow | {"id": "above", "plans": [[deed, *plan]]},
+        *({"act": "operate", "run": run, "t": at, "ops": [{"op": op, "x": 0}]} for run, at, op in operations),
+    ]
