@@ -45,7 +45,8 @@ class DocumentKind(StrEnum):
     EDGE = "edge"
     """Where an edge of a workflow leads whose id somebody chose; by that id."""
     SCHEDULE = "schedule"
-    """A schedule, beside the run that carries it; one. Beside the names: the later name of a task, by `after NAME`."""
+    """A schedule, beside the run that carries it; one. Beside the names, links of renamed tasks: `before NAME`,
+    `after NAME`."""
     SCHEDULED = "scheduled"
     """The input of a schedule's runs; one."""
     NAMED = "named"

@@ -131,17 +131,25 @@ def _other_names(
 ) -> list[str]:
     """Return the schedules that other versions of the code have published for the same task, and note its renaming.
 
-    Former code knows nothing of the later name, so the registry keeps that for each former one.
+    Former code knows nothing of the later name, so the registry links the names for as long as the task has both.
     """
+    name = command.name
     names = [former for former, kind in published.renamed.items() if kind == command.kind]
+    linked = (view.document(registry, _former_key(name)) or b"").decode().split()
+    if linked != names:
+        registry.store(_former_key(name), " ".join(names).encode())
     for former in names:
-        if view.document(registry, _later_key(former)) != command.name.encode():
-            registry.store(_later_key(former), command.name.encode())
-    if (later := view.document(registry, _later_key(command.name))) is not None:
-        registry.remove(_later_key(command.name))
-        if later.decode() not in published.kinds:  # else the former name is another task's now
-            names.append(Kind(later.decode()))
+        if view.document(registry, _later_key(former)) != name.encode():
+            registry.store(_later_key(former), name.encode())
+    later = Kind((view.document(registry, _later_key(name)) or b"").decode())
+    if later and later not in published.kinds:  # else the former name is another task's now
+        linked = (view.document(registry, _former_key(later)) or b"").decode().split()
+        names += [later] * (name in linked)
     return select_published(view, registry.id, names)
+
+
+def _former_key(name: str) -> DocumentKey:
+    return DocumentKind.SCHEDULE, f"before {name}"
 
 
 def _later_key(name: str) -> DocumentKey:

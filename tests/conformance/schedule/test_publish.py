@@ -114,6 +114,14 @@ async def test_a_former_name_is_used_for_another_task(world: World) -> None:
     assert [each.name for each in (await world.schedule.list()).schedules] == ["a", "b"]
 
 
+async def test_a_former_name_is_free_once_the_task_has_given_it_up(world: World) -> None:
+    """Another app may use it then."""
+    await world.schedule.publish(**LATER)
+    await world.schedule.publish(publisher="app", kinds=("b",), schedules=(said("b"),))
+    assert (await world.schedule.publish(**FORMER | {"publisher": "another"})).created == ("a",)
+    assert [each.name for each in (await world.schedule.list()).schedules] == ["a", "b"]
+
+
 async def test_an_operators_schedule_is_not_renamed(world: World) -> None:
     """A schedule that only shares the former name stays."""
     await schedule(world, "a")
