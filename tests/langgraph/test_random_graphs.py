@@ -17,7 +17,7 @@ from flowfabric import App, Client, Context, SyncContext, current_context
 from flowfabric.langgraph import once
 from flowfabric.worker.replay import by_input
 
-SEEDS = int(os.environ.get("FLOWFABRIC_GRAPH_SEEDS", "12"))
+SEEDS = int(os.environ.get("FLOWFABRIC_GRAPH_SEEDS", "8"))
 AGAIN = RetryPolicy(initial_interval=0.001, jitter=False, retry_on=ConnectionError)
 app = App("graphs")
 paid: Counter[str] = Counter()

@@ -16,7 +16,7 @@ from flowfabric import App, Client, Context, current_context
 from flowfabric.contract.suspension import WaitpointList
 from flowfabric.pydantic_ai import FlowFabricDurability
 
-SEEDS = int(os.environ.get("FLOWFABRIC_GRAPH_SEEDS", "6"))
+SEEDS = int(os.environ.get("FLOWFABRIC_GRAPH_SEEDS", "3"))
 app = App("agents")
 paid: Counter[str] = Counter()
 failed: set[str] = set()

@@ -18,7 +18,7 @@ from tests.simulator.shrinking import shrink
 
 ROOT = Path(__file__).parents[2]
 FAILURES = sorted(Path(__file__).with_name("failures").glob("*.json"))
-SEEDS_AT_ONCE = 4
+SEEDS_AT_ONCE = 3
 
 
 def simulate(*arguments: object, status: int = 0) -> str:
