@@ -37,7 +37,7 @@ OF_A_RUN = (
     "step.list",
     "stream.tail",
 )
-OF_A_NAMESPACE = ("schedule.list", "flow.list", "execution.count")
+OF_A_NAMESPACE = ("schedule.list", "execution.count")
 """Not limits: a look at them frees the slots of lost leases, and so changes the copy."""
 LEFT_BEHIND = {"event_id", "next_at_ms", "oldest_at_ms", "waiting", "problem"}
 """Numbers that each store finds in its own way, and fields that depend on workers."""
@@ -68,6 +68,8 @@ async def everything(store: Backend, clock: ManualClock) -> set[str]:
     # Stores order the runs of one millisecond in their own ways.
     for wait in await world.pages("suspension.list", "suspensions"):
         found[wait.execution_id, "suspension.list"] = msgspec.to_builtins(wait)
+    for flow in await world.pages("flow.list", "flows"):
+        found[flow.flow_id, "flow.list"] = msgspec.to_builtins(flow)
     for run in await world.pages("execution.list", "executions"):
         found |= {(run.execution_id, name): await read(name, run.execution_id) for name in OF_A_RUN}
         if run.flow_id is not None:
