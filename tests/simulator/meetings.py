@@ -75,7 +75,7 @@ def _meetings_with_operators(events: list[Event]) -> list[Event]:
                 for at, op in operations.items()
             ]
     if '"local": 1' in json.dumps([each for each in events if each.get("id") == "r8"]):
-        found += _late_deeds()
+        found += [*_late_deeds(), *_conversation()]
     return found
 
 
@@ -93,4 +93,18 @@ def _late_deeds() -> list[Event]:
         flow | {"id": "again", "plans": [[deed, slow]]},
         flow | {"id": "above", "plans": [[deed, *plan]]},
         *({"act": "operate", "run": run, "t": at, "ops": [{"op": op, "x": 0}]} for run, at, op in operations),
+    ]
+
+
+def _conversation() -> list[Event]:
+    """Return a run whose rerun goes back to its first life, and gets messages before it has begun anew again."""
+    deed = {"do": "step", "name": "deed", "seconds": 3, "undo": "after"}
+    inbox = {"do": "inbox", "name": "inbox", "count": 1, "timeout": 10, "anew": 1}
+    operations = {1: "signal", 6: "cancel", 20: "rerun", 21: "signal", 26: "signal"}
+    return [
+        {"act": "submit", "id": "chat", "namespace": "default", "kind": "simple", "plan": [deed, inbox]},
+        *(
+            {"act": "operate", "run": "chat", "t": at, "ops": [{"op": op, "x": 1, "wait": "inbox"}]}
+            for at, op in operations.items()
+        ),
     ]
