@@ -137,6 +137,4 @@ def has_sent_last(loaded: Loaded, operation: str) -> bool:
     """Say whether the present holder has."""
     attempt, mark = loaded.record.attempt, (operation, _LAST, loaded.record.lease_epoch)
     answered = attempt.answered if attempt is not None else ()
-    return bool(answered) and any(
-        (each.operation, each.digest, each.lease_epoch) == mark for each in answered
-    )
+    return any((each.operation, each.digest, each.lease_epoch) == mark for each in answered)

@@ -135,17 +135,20 @@ def _other_names(
     """
     name = command.name
     names = [former for former, kind in published.renamed.items() if kind == command.kind]
-    linked = (view.document(registry, _former_key(name)) or b"").decode().split()
-    if linked != names:
+    if _read_former_names(view, registry, name) != names:
         registry.store(_former_key(name), " ".join(names).encode())
     for former in names:
         if view.document(registry, _later_key(former)) != name.encode():
             registry.store(_later_key(former), name.encode())
     later = Kind((view.document(registry, _later_key(name)) or b"").decode())
-    if later and later not in published.kinds:  # else the former name is another task's now
-        linked = (view.document(registry, _former_key(later)) or b"").decode().split()
-        names += [later] * (name in linked)
+    # If this code has a task of the later name, the former name is another task's now.
+    if later and later not in published.kinds and name in _read_former_names(view, registry, later):
+        names.append(later)
     return select_published(view, registry.id, names)
+
+
+def _read_former_names(view: View, registry: Subject, name: str) -> list[str]:
+    return (view.document(registry, _former_key(name)) or b"").decode().split()
 
 
 def _former_key(name: str) -> DocumentKey:
