@@ -9,7 +9,7 @@ import pytest
 
 from flowfabric import App, Context, PermanentError
 from flowfabric.client import family
-from flowfabric.worker.journal import read_members
+from flowfabric.worker.members import read_members
 
 app = App("family")
 starts: Counter[str] = Counter()

@@ -36,7 +36,7 @@ from flowfabric.contract.suspension import SuspensionResume
 from flowfabric.contract.versions import VersionRetire
 from flowfabric.payloads.settings import with_codec
 from flowfabric.worker.history import read_history
-from flowfabric.worker.journal import read_members
+from flowfabric.worker.members import read_members
 from tests.simulator import relays, reviewing, scripted, tasks
 from tests.simulator.cluster import Cluster
 from tests.simulator.history import History

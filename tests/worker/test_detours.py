@@ -24,7 +24,7 @@ from flowfabric import (
 )
 from flowfabric.worker.history import read_history
 from flowfabric.worker.history_check import play
-from flowfabric.worker.journal import read_members
+from flowfabric.worker.members import read_members
 
 SEEDS = range(int(os.environ.get("FLOWFABRIC_DETOUR_SEEDS", "8")))
 app = App("detours")

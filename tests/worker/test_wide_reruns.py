@@ -11,7 +11,7 @@ from flowfabric.backends.composed.settling import Settling
 from flowfabric.contract.lane import LaneSetState
 from flowfabric.contract.states import LaneState
 from flowfabric.rules.view import AT_ONCE_MAX
-from flowfabric.worker.journal import read_members
+from flowfabric.worker.members import read_members
 
 app = App("wide")
 WIDE = AT_ONCE_MAX + 6

@@ -23,8 +23,8 @@ from flowfabric.contract.relations import UNDOES_TAG, called_by, end_key
 from flowfabric.contract.step import NOTE, StepDone, StepInfo, name_inside, short_name
 from flowfabric.worker.attempt import Attempt, handled_error
 from flowfabric.worker.in_step import SCOPE
-from flowfabric.worker.journal import StoredJournal, tried_name
-from flowfabric.worker.step_records import is_budget_question, name_came, name_given_up
+from flowfabric.worker.journal import StoredJournal
+from flowfabric.worker.step_records import is_budget_question, name_came, name_given_up, tried_name
 from flowfabric.worker.steps import Steps, instantly
 from flowfabric.worker.task_output import TaskLog
 

@@ -6,12 +6,14 @@ Tasks that have not succeeded do so by themselves; earlier calls wait for that.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
+from flowfabric.contract.errors import ExecutionNotFound
 from flowfabric.contract.execution import (
     ExecutionDescribe,
     ExecutionInfo,
@@ -28,13 +30,26 @@ from flowfabric.worker import calls
 from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.errors import HandlerError, PermanentError
 from flowfabric.worker.flow_members import RawTask
-from flowfabric.worker.journal import read_members
+from flowfabric.worker.members import read_members, tasks_in
 from flowfabric.worker.steps import steps_of
 from flowfabric.worker.undo import undoer_of
+from flowfabric.worker.undone import Undoer, UndoRecord, read_undoers
 
 LOOK_AGAIN_S: Final = 2.0
 ONE_BY_ONE_MAX: Final = 100
 """More tasks that are undone at once make one workflow: each end of a call reads the caller's other calls."""
+FORMER_TAG: Final = "flow.undoes_after"
+"""On a run that undoes a called task: the id of the last one that has tried."""
+
+
+class NotUndone(PermanentError):
+    """Lists each failure of an undoing once, also from the tasks below."""
+
+    tells_causes = True
+
+    def __init__(self, failures: Sequence[HandlerError]) -> None:
+        causes = (str(each).removeprefix("not undone: ") for each in failures)
+        super().__init__(f"not undone: {'; '.join(causes)}", category="not_undone")
 
 
 class Call(msgspec.Struct, frozen=True):
@@ -46,11 +61,21 @@ class Call(msgspec.Struct, frozen=True):
     """The ones with something to undo, in the order in which they ended."""
     is_ordered: bool
     """Some have waited for others."""
+    former: Mapping[ExecutionId, Undoer]
+    """The last try of another undoing, for each task that has one."""
 
 
-async def called_by(run: Attempt, ended: ExecutionSnapshot) -> list[Call]:
-    """Return a run's calls that are not undone yet, except the ones that outlive it."""
-    undone: set[str] = set()
+async def find_calls(
+    run: Attempt,
+    ended: ExecutionSnapshot,
+    members: Sequence[MemberInfo],
+    others: Sequence[ExecutionInfo],
+    undone: Mapping[str, UndoRecord],
+) -> list[Call]:
+    """Return a run's calls that its other undoings have left, except the ones that outlive it."""
+    undoers = [each for undoing in others for each in await read_undoers(run.reads, undoing)]
+    undoers.sort(key=lambda each: (each.has_succeeded, each.info.created_at_ms))
+    former = {each.info.tags.get(UNDOES_TAG): each for each in undoers}
     found: list[Call] = []
     # Calls that led to a success stay, also when the run was started again since.
     kept_ms = max(
@@ -58,25 +83,35 @@ async def called_by(run: Attempt, ended: ExecutionSnapshot) -> list[Call]:
         default=0,
     )
     has_succeeded = ended.public_state is PublicState.COMPLETED
-    for member in await read_members(run.reads, ended.execution_id):
+    for member in members:
         info = member.execution
-        if member.name == UNDOER:
-            if info.execution_id != run.lease.execution_id:
-                undone |= {
-                    each.execution.tags.get(UNDOES_TAG, "")
-                    for call in await read_members(run.reads, info.execution_id)
-                    async for each in _tasks_in(run, call)
-                    if each.execution.public_state is PublicState.COMPLETED
-                }
-        elif info.created_at_ms >= kept_ms and not (member.outlives and has_succeeded):
-            parts = [each async for each in _tasks_in(run, member) if _may_have_deeds(each)]
-            tasks = sorted((each.execution for each in parts), key=lambda each: each.completed_at_ms or 0)
+        if member.name == UNDOER or info.created_at_ms < kept_ms or (member.outlives and has_succeeded):
+            continue
+        parts = [each async for each in tasks_in(run.reads, member) if _may_have_deeds(each)]
+        tasks = sorted((each.execution for each in parts), key=lambda each: each.completed_at_ms or 0)
+        tried = {
+            each.execution_id: former[each.execution_id] for each in tasks if each.execution_id in former
+        }
+        left = [
+            each
+            for each in tasks
+            if each.execution_id not in tried or not tried[each.execution_id].has_succeeded
+        ]
+        if left or not all(each.is_recorded(undone) for each in tried.values()):
             is_ordered = any(each.upstream_count for each in parts)
-            found.append(Call(member.name, info.created_at_ms, tasks, is_ordered))
-    left = [
-        replace(each, tasks=[one for one in each.tasks if one.execution_id not in undone]) for each in found
-    ]
-    return [each for each in left if each.tasks]
+            found.append(Call(member.name, info.created_at_ms, left, is_ordered, tried))
+    return found
+
+
+async def read_former_undoers(run: Attempt) -> list[ExecutionInfo]:
+    """Return the runs that have tried to undo the same called task for earlier undoings of its caller."""
+    found: list[ExecutionInfo] = []
+    tags = run.lease.tags
+    with suppress(ExecutionNotFound):
+        while FORMER_TAG in tags:
+            found.insert(0, await _info(run, tags[FORMER_TAG]))
+            tags = found[0].tags
+    return found
 
 
 def _may_have_deeds(task: MemberInfo) -> bool:
@@ -94,7 +129,7 @@ async def undo_called(run: Attempt, called: Call, name: str) -> None:
     async def undo(number: int) -> None:
         info, place = called.tasks[number], "" if len(called.tasks) == 1 else f" {number}"
         try:
-            member = await _undoer(run, info)
+            member = await _undoer(run, called, info)
             await calls.call(
                 steps_of(run), f"{name}: {info.kind}{place}", lambda: (member,), RawTask(info.kind)
             )
@@ -106,7 +141,7 @@ async def undo_called(run: Attempt, called: Call, name: str) -> None:
         and len(called.tasks) > ONE_BY_ONE_MAX
         and not await _has_begun_singly(run, name)
     ):
-        members = [replace(await _undoer(run, each), name=each.execution_id) for each in called.tasks]
+        members = [replace(await _undoer(run, called, each), name=each.execution_id) for each in called.tasks]
         await calls.call(steps_of(run), f"{name}: all", lambda: members, RawTask(name))
     elif called.is_ordered:
         for number in reversed(range(len(called.tasks))):
@@ -114,7 +149,7 @@ async def undo_called(run: Attempt, called: Call, name: str) -> None:
     else:
         await asyncio.gather(*map(undo, range(len(called.tasks))))
     if failures:
-        raise PermanentError("; ".join(map(str, failures))) from ExceptionGroup("not undone", failures)
+        raise NotUndone(failures) from ExceptionGroup("not undone", failures)
 
 
 async def check_may_undo(run: Attempt, execution_id: ExecutionId) -> None:
@@ -145,22 +180,13 @@ async def _info(run: Attempt, execution_id: str) -> ExecutionInfo:
     return await run.reads.execution.read_info(ExecutionReadInfo(execution_id=ExecutionId(execution_id)))
 
 
-async def _tasks_in(run: Attempt, member: MemberInfo) -> AsyncGenerator[MemberInfo]:
-    """Yield a task, or the tasks of a workflow at any depth."""
-    info = member.execution
-    if info.lane == FLOW_LANE:
-        for each in await read_members(run.reads, info.execution_id):
-            async for task in _tasks_in(run, each):
-                yield task
-    else:
-        yield member
-
-
 async def _has_begun_singly(run: Attempt, name: str) -> bool:
     """Say whether an earlier release has begun to undo the tasks of a call one by one."""
     names = {each.name for each in await read_members(run.reads, run.lease.execution_id)}
     return any(each.startswith(f"{name}: ") for each in names - {f"{name}: all"})
 
 
-async def _undoer(run: Attempt, info: ExecutionInfo) -> FlowMember:
-    return undoer_of(await run.reads.execution.describe(ExecutionDescribe(execution_id=info.execution_id)))
+async def _undoer(run: Attempt, called: Call, info: ExecutionInfo) -> FlowMember:
+    member = undoer_of(await run.reads.execution.describe(ExecutionDescribe(execution_id=info.execution_id)))
+    former = called.former.get(info.execution_id)
+    return replace(member, tags={**member.tags, FORMER_TAG: former.info.execution_id}) if former else member
