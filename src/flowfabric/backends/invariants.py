@@ -13,7 +13,7 @@ from flowfabric.contract import limits
 from flowfabric.contract.attempt import AttemptRecord
 from flowfabric.contract.execution import ExecutionRecord, Loaded
 from flowfabric.contract.indexing import due, is_ready
-from flowfabric.contract.lease import LeaseEvent
+from flowfabric.contract.lease import BY_LIMIT, LeaseEvent
 from flowfabric.contract.states import (
     ATTEMPT_ENDED,
     LEGAL_VECTORS,
@@ -184,6 +184,8 @@ def check_events(loaded: Loaded, stored: Iterable[tuple[int, LeaseEvent]]) -> It
             held = event.lease_id
             used.add(held or "")
         elif event.name not in (LeaseEventName.RENEWED, LeaseEventName.SIGNALLED, LeaseEventName.SOFT_LIMIT):
+            if event.reason == BY_LIMIT:  # its caller has not got it, and may name the same id again
+                used.discard(held or "")
             held = None
         epoch = max(epoch, event.lease_epoch)
         if event.outcome is not None:
