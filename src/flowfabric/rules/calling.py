@@ -11,7 +11,7 @@ from flowfabric.contract.errors import LeaseRevoked
 from flowfabric.contract.flow import FlowCall, FlowCalled
 from flowfabric.contract.flow_graph import call_id, digest_of, member_id, namings
 from flowfabric.contract.ids import ExecutionId
-from flowfabric.contract.relations import ACTIVE, RELATIONS_KEY, WAITING, decode, encode, end_key
+from flowfabric.contract.relations import ACTIVE, RELATIONS_KEY, WAITING, decode, end_key
 from flowfabric.contract.states import TerminalOutcome
 from flowfabric.rules import fencing
 from flowfabric.rules.decision import Loaded
@@ -97,7 +97,7 @@ def child_id_of(command: FlowCall, caller: Loaded) -> ExecutionId:
 def recall(view: View, command: FlowCall, child_id: ExecutionId) -> FlowCalled | ExecutionId:
     """Answer a call that was made before; else return the id under which to create it.
 
-    When retention has removed the calls of an earlier run, all of them are made anew.
+    A call that has failed with other arguments, or that retention has removed, is made anew under the next id.
     """
     caller, waitpoint = calling(view, command)
     former: list[Subject] = []
@@ -105,22 +105,23 @@ def recall(view: View, command: FlowCall, child_id: ExecutionId) -> FlowCalled |
         if child.relations.wakes == waitpoint:
             return _called_before(view, command, waitpoint, child)
         former.append(child)
-        child_id = member_id(child_id, "with other arguments")
+        child_id = _next_id(child_id)
     # Only a failure is replaced. An operator may have rerun it since, so the last one counts.
     is_replaced = not former or (former[-1].is_ended and not former[-1].has_succeeded)
     same = next((each for each in former if not _is_changed(command, each)), None)
     if same is not None or not is_replaced:
         return _called_before(view, command, waitpoint, same or former[-1])
-    since_ms = caller.relations.calls_since_ms
-    if child is None and since_ms:
-        listed = view.ids(
-            caller, DocumentKind.CHILD, caller.relations.former_children, caller.relations.children
-        )
-        if child_id in listed:
-            caller.relate(calls_since_ms=max(view.now_ms, since_ms + 1))
-            caller.store(RELATIONS_KEY, encode(caller.relations))
-            return child_id_of(command, caller.loaded)
+    relations = caller.relations
+    may_be_removed = child is None and relations.calls_since_ms
+    if may_be_removed and child_id in view.ids(
+        caller, DocumentKind.CHILD, relations.former_children, relations.children
+    ):
+        return recall(view, command, _next_id(child_id))
     return child_id
+
+
+def _next_id(child_id: ExecutionId) -> ExecutionId:
+    return member_id(child_id, "with other arguments")
 
 
 def abandon(view: View, caller_id: ExecutionId, parts: Sequence[Part]) -> None:

@@ -127,6 +127,26 @@ async def test_what_retention_has_removed_is_called_anew(world: World) -> None:
     assert (await world.flow.call(caller, name="c", members=(brief,))).child_id == called.child_id
 
 
+async def test_a_removed_call_leaves_the_others_as_they_are(world: World) -> None:
+    """Neither a kept call nor one that is under way is made again, at any rerun."""
+    caller = await world.leased(policy=policy(retention_ms=1_000_000))
+    keeps = {"kept": 1_000_000, "first": 1_000, "second": 1_000}
+    seen: set[str] = set()
+    for _ in range(3):
+        ids = []
+        for name in [*keeps] * 2:
+            members = (member("c", policy=policy(retention_ms=keeps[name])),)
+            ids.append((await world.flow.call(caller, name=name, members=members)).child_id)
+        assert ids[:3] == ids[3:] and set(ids) & seen == ({ids[0]} if seen else set())
+        seen |= {*ids}
+        for lease in await world.claim(max_tasks=3):
+            await world.execution.complete(lease)
+        await fail_for_good(world, caller)
+        await world.advance(60_000)
+        await world.execution.replay(caller.execution_id)
+        caller = await world.claim_one()
+
+
 @pytest.mark.parametrize("members", [(member("c"),), MAPPED], ids=["one", "several"])
 async def test_nothing_is_left_of_a_call_whose_caller_ends(
     world: World, monkeypatch: pytest.MonkeyPatch, members: Any
