@@ -214,8 +214,12 @@ async def holiday(ctx: Context, way: str, is_first_life: bool = False) -> None:
             await ctx.call(package)
         case "deep":
             await ctx.call(holiday, "returns")
+        case "brief":
+            await ctx.call(brief_holiday, "returns briefly")
         case "map" | "returns":
             await ctx.map(reserve, ["flight", "hotel"])
+        case "returns briefly":
+            await ctx.call(brief_package)
         case "wide":
             await ctx.map(reserve, ["flight", *["hotel"] * (ONE_BY_ONE_MAX + 1)])
         case "submit":
@@ -224,8 +228,12 @@ async def holiday(ctx: Context, way: str, is_first_life: bool = False) -> None:
             await ctx.call(package)
             await both(ctx, "visa")
             await ctx.begin_anew(way=way)
-    if way != "returns":
+    if not way.startswith("returns"):
         await ctx.wait_for_signal("confirmed")
+
+
+brief_package = app.task(package.function, name="brief_package", keep="1s")
+brief_holiday = app.task(holiday.function, name="brief_holiday", keep="1s")
 
 
 async def partly_undone(ff: Lab, way: str) -> tuple[Any, list[str]]:
@@ -240,13 +248,14 @@ async def partly_undone(ff: Lab, way: str) -> tuple[Any, list[str]]:
     return run, booked
 
 
-@pytest.mark.parametrize("way", ["call", "deep", "map", "wide", "submit", "anew"])
+@pytest.mark.parametrize("way", ["call", "deep", "brief", "map", "wide", "submit", "anew"])
 async def test_a_rerun_keeps_no_call_that_is_partly_undone(ff: Lab, way: str) -> None:
     """It would succeed without its hotel. It fails instead, and each further undoing tries the flight alone."""
     run, booked = await partly_undone(ff, way)
     for released in ([], [], ["release flight"]):
         if released:
             broken.clear()
+        await ff.advance(minutes=5)
         await run.rerun()
         await ff.advance(seconds=1)
         failure = (await run.describe()).failure

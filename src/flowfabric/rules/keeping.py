@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from flowfabric.contract import limits
-from flowfabric.rules.due_between import is_flow, is_kept, keeps_children
+from flowfabric.rules.due_between import is_flow, is_kept, is_undoer, keeps_children
 from flowfabric.rules.view import Subject, View
 
 
@@ -20,11 +20,7 @@ def kept_until_ms(view: View, subject: Subject, parent: Subject | None) -> int:
     if is_flow(subject) and not parent.has_succeeded:  # a rerun goes on with it, and no `keep` applies to it
         until_ms = max(until_ms, view.now_ms + _retention_ms(parent))
     # A rerun reads in the undoing which steps to do again, and the next undoing which called tasks to leave out.
-    if (
-        is_flow(parent)
-        or parent.relations.undoes
-        or (subject.relations.undoes and parent.relations.was_undone)
-    ):
+    if is_flow(parent) or is_undoer(parent) or (subject.relations.undoes and parent.relations.was_undone):
         until_ms = max(until_ms, parent.record.retention_due_at_ms or 0)
     if _is_for_undoing(subject, parent):
         until_ms = max(until_ms, _to_undo_until_ms(view, subject, parent))

@@ -118,7 +118,7 @@ async def check_undone_calls(
             if is_kept and await _has_undone_any(run.reads, undoer):
                 raise PermanentError(
                     f"the call {undoer.call!r} is undone only in part, so its result does not hold. The undoing of the "
-                    "rest begins again; rerun this run when it has succeeded",
+                    "rest begins again. Rerun this run when that has succeeded, or from that call to leave the rest",
                     category="not_undone",
                 )
     for name in [each.removesuffix(NOT_KEPT) for each in undone if latest and each.endswith(NOT_KEPT)][:1]:
