@@ -37,7 +37,7 @@ from flowfabric.contract.versions import VersionRetire
 from flowfabric.payloads.settings import with_codec
 from flowfabric.worker.history import read_history
 from flowfabric.worker.members import read_members
-from tests.simulator import relays, reviewing, scripted, tasks
+from tests.simulator import relays, reviewing, sagas, scripted, tasks
 from tests.simulator.cluster import Cluster
 from tests.simulator.history import History
 from tests.simulator.loop import Loop, Process, now, pause
@@ -202,6 +202,17 @@ class Clients:
         _, run = await self._runs[event["id"]] or (None, None)
         if file := run and await try_once(run.result(timeout=PATIENCE_S)):
             await relays.read(run.id, file)
+
+    async def _submit_saga(self, event: dict[str, Any]) -> None:
+        app, key = tasks.app(1), event["id"]
+        if "in_workflow" in event:
+            last = app.workflow("workflow").add(app.tasks["saga"], event["plan"])
+            await self._send(event, lambda client: client.submit(last, idempotency_key=key))
+        else:
+            task = app.tasks["saga"].using(idempotency_key=key)
+            await self._send(event, lambda client: client.submit(task, event["plan"]))
+        if found := await self._runs[key]:
+            await sagas.operate(*found, event["moves"])
 
     async def _submit_script(self, event: dict[str, Any]) -> None:
         client = self.of["default"]

@@ -20,7 +20,7 @@ from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG
 from flowfabric.contract.states import TERMINAL_STATES
 from flowfabric.contract.stream import ATTEMPT_STARTED, StreamReadSummary, Summary
 from flowfabric.payloads.settings import with_codec
-from tests.simulator import relays, scripted
+from tests.simulator import relays, sagas, scripted
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS
 from tests.simulator.loop import Loop
@@ -49,8 +49,11 @@ class Run:
 
     @property
     def is_of_task(self) -> bool:
-        """Whether it carries out a plan: it is no workflow, script or relay, and does not undo another run."""
-        is_other = self.info.lane in (FLOW_LANE, scripted.QUEUE) or self.info.kind in relays.KINDS
+        """Whether it carries out a plan: it is no workflow, script, relay or saga, and does not undo another run."""
+        is_other = self.info.lane in (FLOW_LANE, scripted.QUEUE) or self.info.kind in (
+            *relays.KINDS,
+            *sagas.KINDS,
+        )
         return not is_other and UNDOES_TAG not in self.info.tags
 
 
@@ -197,6 +200,7 @@ async def read_outcome(cluster: Any, history: History) -> Outcome:
         {note.run for note in history.notes[event]} for event in ("streamed", "logged", "writing")
     )
     streamed |= {note.run for note in history.notes["shows"]}
+    with_frames = streamed | written
     for info in await list_runs(backend):
         run = {"execution_id": info.execution_id}
         has_ended = info.public_state in TERMINAL_STATES
@@ -206,7 +210,7 @@ async def read_outcome(cluster: Any, history: History) -> Outcome:
                 await read_result(backend, ExecutionReadResult(**run)) if has_ended else None,
                 await _all(backend.attempt.list, AttemptList, "attempts", **run),
                 (await backend.lease.history(LeaseHistory(**run, limit=1_000))).events,
-                await _frames(backend, info.execution_id) if info.execution_id in streamed | written else [],
+                await _frames(backend, info.execution_id) if info.execution_id in with_frames else [],
                 await _shown(backend, info.execution_id) if info.execution_id in streamed else [],
                 await _lines(backend, info.execution_id) if info.execution_id in logged else [],
                 await _summaries(

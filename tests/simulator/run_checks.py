@@ -432,12 +432,12 @@ def check_undoing_of_reruns(outcome: Outcome, history: History) -> None:
 def check_undoing_once(outcome: Outcome, history: History) -> None:
     """Where nothing has failed, a step is not undone again before its task has come to it again."""
     promised = history.notes["promising"]
-    undone = defaultdict(list)
+    undone, called_off = defaultdict(list), outcome.called_off()
     for note in history.notes["undone"] if is_calm(history) else ():
         undone[note.run, note.name].append(note.t)
     for (run, name), times in undone.items():
         attempts = {(note.attempt, note.life) for note in promised if (note.run, note.name) == (run, name)}
-        if len(times) > max(1, len(attempts)) and run not in outcome.called_off():
+        if len(times) > max(1, len(attempts)) and run not in called_off:
             history.violate("a step is undone more often than it was done", (name, times), run)
 
 

@@ -11,7 +11,7 @@ import json
 import random
 from collections.abc import Iterable
 
-from tests.simulator import meetings
+from tests.simulator import meetings, sagas
 from tests.simulator.bounds import SMALL
 from tests.simulator.clients import ON_NAMESPACES, ON_RUNS
 from tests.simulator.drawer import ITEMS, JOINS, SECONDS, Drawer, Event, draw_operation
@@ -101,7 +101,24 @@ def draw(seed: str) -> list[Event]:
         *_spared(seed, kinds, items),
         *_scripts(seed),
         *_relays(seed, events),
+        *_sagas(seed),
     ]
+
+
+def _sagas(seed: str) -> list[Event]:
+    """Return runs that book and release. Operators end and rerun them, and disturb the tasks below them."""
+    chance, events = random.Random(f"{seed}/sagas"), []
+    drawer = Drawer(chance, [], [])
+    for run in ("g0", "g1")[: 2 * (chance.random() < 0.25)]:
+        plan = [*sagas.draw_plan(chance), ["sleep", 0, chance.randrange(4)]]
+        saga = {"act": "submit_saga", "id": run, "namespace": "default", "plan": plan}
+        events.append(saga | {"moves": sagas.draw_moves(chance)} | drawer.maybe(0.25, in_workflow=[1]))
+        events += [
+            {"act": "operate", "run": run, "ops": [draw_operation(chance, ["cancel", "revoke"])]}
+            | drawer.maybe(1, t=range(20), below=range(10**6))
+            for _ in range(chance.choice([0, 0, 3]))
+        ]
+    return events
 
 
 def _spared(seed: str, kinds: list[str], items: list[str]) -> list[Event]:

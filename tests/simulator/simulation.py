@@ -38,6 +38,7 @@ from tests.simulator import (
     reader_checks,
     rerun_checks,
     run_checks,
+    sagas,
     script_checks,
     scripted,
     stepwise,
@@ -287,6 +288,7 @@ class Simulation:
             reader_checks,
             rerun_checks,
             script_checks,
+            sagas,
             stepwise,
         ):
             for check in module.CHECKS:

@@ -17,7 +17,7 @@ from flowfabric.contract.step import name_inside
 from flowfabric.contract.transient import TRANSIENT
 from flowfabric.payloads.settings import KEYS
 from flowfabric.worker.attempts import STOPPED
-from tests.simulator import scripted
+from tests.simulator import sagas, scripted
 from tests.simulator.clients import BY_OPERATOR
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS
@@ -187,7 +187,7 @@ def check_once(outcome: Outcome, history: History) -> None:
             inputs = b" ".join(
                 member.input.data for member in call.command.members
             )  # no two calls have the same
-            name = inputs if b'"plan"' in inputs else call.command.name
+            name = inputs if b'"plan":[{' in inputs else call.command.name
             # A call that has failed is made anew if its task has a new name by the next attempt.
             is_renamed = any(member.kind in RENAMED.values() for member in call.command.members)
             former = children[call.command.execution_id, (name, False)]
@@ -392,6 +392,7 @@ def _may_not_undo(result: Any, outcome: Outcome, history: History) -> bool:
     undoings = (run for run in outcome.runs.values() if UNDOES_TAG in run.info.tags)
     is_unsure = "there may be more to undo, but the task raised" in result.message
     is_unsure |= "the task does not end, and works outside" in result.message and bool(history.notes["idles"])
+    is_unsure |= sagas.REFUSAL in result.message or "is undone only in part" in result.message
     is_unsure |= "was rerun since" in result.message and any(map(outcome.was_rerun, outcome.runs))
     return is_unsure or history.had("deploy", "canary") or any(run.state == "cancelled" for run in undoings)
 

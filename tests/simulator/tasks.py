@@ -26,7 +26,7 @@ from flowfabric import (
 )
 from flowfabric.contract.errors import Corrupt
 from flowfabric.contract.policies import StreamPolicy
-from tests.simulator import relays
+from tests.simulator import relays, sagas
 from tests.simulator.branching import Item, cut
 from tests.simulator.cooperating import COOPERATING, Cooperating
 from tests.simulator.history import Fault, History
@@ -85,6 +85,7 @@ def app(version: int) -> App:
         function = in_thread if kind.endswith("threaded") else on_loop if version == 1 else newer
         made.task(function, **{"name": kind} | options | changed)
     relays.add_tasks(made)
+    sagas.add_tasks(made)
     return made
 
 
