@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from flowfabric.contract import limits
+from flowfabric.contract.states import CancelSource
 from flowfabric.rules.due_between import is_flow, is_kept, is_undoer, keeps_children
 from flowfabric.rules.view import Subject, View
 
@@ -17,7 +18,9 @@ def kept_until_ms(view: View, subject: Subject, parent: Subject | None) -> int:
         return until_ms
     if not parent.is_ended:
         return limits.TIMESTAMP_MAX_MS
-    if is_flow(subject) and not parent.has_succeeded:  # a rerun goes on with it, and no `keep` applies to it
+    # A rerun of the parent goes on with these. No `keep` applies to a flow.
+    is_stopped = subject.relations.outlives and subject.record.cancelled_by == CancelSource.FLOW_CASCADE.value
+    if (is_flow(subject) or is_stopped) and not parent.has_succeeded:
         until_ms = max(until_ms, view.now_ms + _retention_ms(parent))
     # A rerun reads in the undoing which steps to do again, and the next undoing which called tasks to leave out.
     if is_flow(parent) or is_undoer(parent) or (subject.relations.undoes and parent.relations.was_undone):

@@ -1,16 +1,22 @@
-"""Reading the runs below a run: its calls, and the tasks of their workflows."""
+"""Reading the runs below a run: its calls, the tasks of their workflows, and the tasks that it has submitted."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Mapping, Sequence
 
 from flowfabric.contract import limits
 from flowfabric.contract.backend import Stores
+from flowfabric.contract.execution import ExecutionDescribe
 from flowfabric.contract.flow import FlowListMembers, MemberInfo
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.paging import pages
 from flowfabric.contract.relations import FLOW_LANE
+from flowfabric.contract.states import CancelSource, PublicState
+from flowfabric.contract.step import BEGUN_ANEW, StepInfo, find_outer_steps
 from flowfabric.contract.transient import suppress_refusal
+from flowfabric.payloads.reading import read_step
+from flowfabric.worker.attempt import Attempt
+from flowfabric.worker.task_output import TaskLog
 
 
 async def read_members(stores: Stores, execution_id: ExecutionId) -> list[MemberInfo]:
@@ -31,3 +37,36 @@ async def tasks_in(stores: Stores, member: MemberInfo) -> AsyncGenerator[MemberI
     for each in await read_members(stores, member.execution.execution_id):
         async for task in tasks_in(stores, each):
             yield task
+
+
+async def find_stopped_submits(
+    run: Attempt, members: Sequence[MemberInfo], steps: Mapping[str, StepInfo]
+) -> list[str]:
+    """Name the steps whose submitted tasks were cancelled with their run. Its rerun does these steps again.
+
+    Where it does not come to such a step, its log gets a warning.
+    """
+    found: list[str] = []
+    outer_steps, begun = find_outer_steps(steps), steps.get(BEGUN_ANEW)
+    last_at_ms = max((step.finished_at_ms for step in steps.values()), default=0)
+    for member in members:
+        info, step = member.execution, steps.get(member.name)
+        if not member.outlives or info.public_state is not PublicState.CANCELLED:
+            continue
+        is_kept = step is not None and info.execution_id.encode() in bytes(
+            (await run.held.persist(read_step, step.payload)).data
+        )
+        is_earlier = begun is not None and info.created_at_ms <= begun.finished_at_ms
+        if not (is_kept or is_earlier):
+            continue
+        ended = await run.reads.execution.describe(ExecutionDescribe(execution_id=info.execution_id))
+        if ended.cancelled_by != CancelSource.FLOW_CASCADE.value:
+            continue
+        if is_kept and outer_steps.get(member.name) not in steps:
+            found.append(member.name)
+        elif (info.completed_at_ms or 0) >= last_at_ms:
+            TaskLog(run).warning(
+                f"the submitted task {member.name!r} was cancelled with this run, and the rerun does not come to its "
+                f"ctx.submit again. To have it done: flowfabric rerun {info.execution_id}"
+            )
+    return found
