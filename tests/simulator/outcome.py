@@ -52,7 +52,7 @@ class Run:
         """Whether it carries out a plan: it is no workflow, script, relay or saga, and does not undo another run."""
         is_other = self.info.lane in (FLOW_LANE, scripted.QUEUE) or self.info.kind in (
             *relays.KINDS,
-            *sagas.KINDS,
+            *sagas.OPTIONS,
         )
         return not is_other and UNDOES_TAG not in self.info.tags
 

@@ -5,6 +5,8 @@ So the checks need no model of reruns and undoings: a result names no released b
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import json
 import random
 from collections import Counter
@@ -19,22 +21,46 @@ from tests.simulator.history import History
 from tests.simulator.loop import pause
 from tests.simulator.persisting import try_once
 
-KINDS = ("saga", "brief_saga")
-CALLS = ("call", "call", "map", "outcomes", "workflow", "submit")
-HOPS = ("book", "book", "book", "local", "inner", "sleep", "fail", "anew")
-MOVES = ("cancel", "cancel", "rerun", "rerun", "rerun", "rerun_undoing")
+OPTIONS: dict[str, dict[str, Any]] = {
+    "saga": {},
+    "brief_saga": {"keep": "1s"},
+    "timed_saga": {"timeout": "2s"},
+    "isolated_saga": {"process": True},
+}
+CALLS = ("call", "call", "caught", "own", "map", "outcomes", "workflow", "race", "submit")
+BOOKINGS = ("book", "book", "keyed", "keyed", "local", "inner", "retried")
+MOVES = (
+    *("cancel", "rerun", "rerun") * 3,
+    "rerun_undoing",
+    "rerun_undoing",
+    "interrupt_undoing",
+    "rerun_from",
+)
 REFUSAL = "it cannot be released"
 
+Hop = dict[str, Any]
 
-def draw_plan(chance: random.Random, depth: int = 0) -> list[Any]:
-    """Return hops. A booking says how long it takes and how often its release is refused; a call has two plans."""
-    plan: list[Any] = []
-    for hop in chance.choices([*HOPS, *CALLS * (2 - depth)], k=chance.randint(1, 3)):
-        if hop in CALLS:
-            plan.append([hop, [draw_plan(chance, depth + 1) for _ in range(2)], int(chance.random() < 0.2)])
-        else:
-            plan.append([hop, chance.choice([0, 0, 1]), chance.choice([0, 0, 0, 1, 2])])
-    return plan
+
+def draw_plan(chance: random.Random, place: str, depth: int = 0) -> list[Hop]:
+    hops = chance.choices([*_hops(depth), "anew", "both"], k=chance.randint(1, 3))
+    return [_draw_hop(chance, do, f"{place}.{number}", depth) for number, do in enumerate(hops)]
+
+
+def _hops(depth: int) -> list[str]:
+    return [*BOOKINGS, "sleep", "fail", "fail", *CALLS[: 9 * (depth < 2)]]
+
+
+def _draw_hop(chance: random.Random, do: str, place: str, depth: int) -> Hop:
+    """Return a hop. Its name is its place in the whole saga, and has an `r` below a race."""
+    hop = {"do": do, "name": place}
+    if do == "both":
+        return hop | {
+            "hops": [_draw_hop(chance, chance.choice(_hops(depth)), place + n, depth) for n in "ab"]
+        }
+    if do in CALLS:
+        plans = [draw_plan(chance, place + "r" * (do == "race") + n, depth + 1) for n in "xy"]
+        return hop | {"plans": plans, "kind": chance.choice([*OPTIONS, "saga", "saga"])}
+    return hop | {"seconds": chance.choice([0, 0, 1]), "refusals": chance.choice([0, 0, 0, 1, 2])}
 
 
 def draw_moves(chance: random.Random) -> list[Any]:
@@ -44,81 +70,136 @@ def draw_moves(chance: random.Random) -> list[Any]:
 
 
 async def operate(client: Client, run: Any, moves: list[Any]) -> None:
-    for seconds, move in moves:
+    for number, (seconds, move) in enumerate(moves):
         await pause(seconds)
         found = await try_once(run.describe())
         if found is None or found.public_state is PublicState.COMPLETED:
             continue
-        if move != "rerun_undoing":
+        if move == "rerun_from" and (steps := await try_once(run.steps())):
+            await try_once(run.rerun(from_step=steps[number % len(steps)].name))
+        elif move in ("cancel", "rerun"):
             await try_once(getattr(run, move)())
-        elif found.undoing is not None and found.undoing.public_state is PublicState.FAILED:
+        elif move == "rerun_undoing" and found.undoing and found.undoing.public_state is PublicState.FAILED:
             await try_once(client.run(found.undoing.execution_id).rerun())
+        elif move == "interrupt_undoing" and await try_once(run.cancel()):
+            await _interrupt_undoing(client, run, 0.02 * number)
 
 
-async def book(run: str, name: str, seconds: int) -> str:
-    await pause(seconds)
-    return f"{run} {name} #{History.current.count(run, name)}"
+async def _interrupt_undoing(client: Client, run: Any, after_s: float) -> None:
+    """Cancel an undoing and rerun it, as the manual says."""
+    await pause(after_s)
+    found = await try_once(run.describe())
+    if found and found.undoing and found.undoing.execution_id:
+        undoing = client.run(found.undoing.execution_id)
+        if await try_once(undoing.cancel()):
+            History.current.note("interrupts", run.id)
+            await pause(0.5)
+            await try_once(undoing.rerun())
 
 
-async def release(booking: str, refusals: int) -> None:
+async def book(run: str, hop: Hop, key: str = "") -> str:
+    """Book something. With a key the service books once, and not after a release."""
     history = History.current
-    if history.count(booking, "release") <= refusals:
-        raise PermanentError(REFUSAL)
-    history.note("released", booking.split(maxsplit=1)[0], booking=booking)
-
-
-async def _fail_once(run: str, name: str, is_permanent: int) -> None:
-    if History.current.count(run, name) == 1:
-        raise (PermanentError if is_permanent else ConnectionError)("not yet")
-
-
-def add_tasks(app: App) -> None:
-    async def saga(ctx: Context, plan: list[Any], held: tuple[str, ...] = ()) -> list[str]:
-        for number, (hop, first, second) in enumerate(plan):
-            name = f"{hop}{len(plan) - number}"
-            if hop == "anew":
-                History.current.note("relays_anew", ctx.execution_id)
-                await ctx.begin_anew(plan=plan[number + 1 :], held=held)
-            elif hop in CALLS:
-                held += (*await _call(app, ctx, hop, app.tasks[KINDS[second]].using(name=name), first),)
-            elif hop == "sleep":
-                await ctx.sleep(name, 1 + 3 * second)
-            elif hop == "fail":
-                await ctx.step(name, _fail_once, ctx.execution_id, name, first)
-            elif hop == "inner":
-                held += (await ctx.step(name, _book, ctx, "book", f"{name}.book", first, second),)
-            else:
-                held += (await _book(ctx, hop, name, first, second),)
-        return [*held]
-
-    app.task(saga, name="saga", retries=2, backoff="1s")
-    app.task(saga, name="brief_saga", retries=2, backoff="1s", keep="1s")
-
-
-async def _book(ctx: Context, hop: str, name: str, seconds: int, refusals: int) -> str:
-    async def local() -> None:
-        await release(booking, refusals)
-
-    booking = await ctx.step(name, book, ctx.execution_id, name, seconds)
-    await (ctx.undo(name, local) if hop == "local" else ctx.undo(name, release, booking, refusals))
-    if not ctx._run.is_past:
-        History.current.note("booked", ctx.execution_id, booking=booking)
+    await pause(hop["seconds"])
+    number = history.count(run, hop["name"])
+    if hop["do"] == "retried" and number % 2:
+        raise ConnectionError("no answer")
+    booking = f"{run} {hop['name']} {key or number}"
+    if key and not history.counts[booking, "released"]:
+        history.note("booked", run, booking=booking)
     return booking
 
 
-async def _call(app: App, ctx: Context, hop: str, task: Any, plans: list[Any]) -> list[str]:
-    match hop:
+async def release(bookings: list[str], refusals: int = 0) -> None:
+    history = History.current
+    for booking in bookings:
+        if history.count(booking, "release") <= refusals:
+            raise PermanentError(REFUSAL)
+        history.count(booking, "released")
+        history.note("released", booking.split()[0], booking=booking)
+
+
+async def _fail_once(run: str, hop: Hop) -> None:
+    if History.current.count(run, hop["name"]) == 1:
+        raise (PermanentError if hop["seconds"] else ConnectionError)("not yet")
+
+
+def add_tasks(app: App) -> None:
+    async def saga(ctx: Context, plan: list[Hop], held: tuple[str, ...] = ()) -> list[str]:
+        for number, hop in enumerate(plan):
+            if hop["do"] == "anew":
+                History.current.note("relays_anew", ctx.execution_id)
+                await ctx.begin_anew(plan=plan[number + 1 :], held=held)
+            held += (*await _hop(app, ctx, hop),)
+        return [*held]
+
+    for kind, options in OPTIONS.items():
+        app.task(saga, name=kind, retries=2, backoff="1s", **options)
+
+
+async def _hop(app: App, ctx: Context, hop: Hop) -> list[str]:
+    """Return the bookings that a hop adds."""
+    name, run = hop["name"], ctx.execution_id
+    match hop["do"]:
+        case "sleep":
+            await ctx.sleep(name, 1 + 3 * hop["refusals"])
+            return []
+        case "fail":
+            return await ctx.step(name, _fail_once, run, hop) or []
+        case "both":
+            first, second = await asyncio.gather(*(_hop(app, ctx, each) for each in hop["hops"]))
+            return first + second
+        case "inner":
+            return await ctx.step(name, _book, ctx, hop | {"name": f"{name}i"})
+        case "keyed":
+            key = await ctx.step_key(name)
+            await ctx.undo(name, release, [f"{run} {name} {key}"], hop["refusals"])
+            return [await ctx.step(name, book, run, hop, key)]
+    return await (_call(app, ctx, hop) if hop["do"] in CALLS else _book(ctx, hop))
+
+
+async def _book(ctx: Context, hop: Hop) -> list[str]:
+    async def local() -> None:
+        await release([booking], hop["refusals"])
+
+    name, steps = hop["name"], ctx.using(retries=2, backoff="1s") if hop["do"] == "retried" else ctx
+    booking = await steps.step(name, book, ctx.execution_id, hop)
+    await (
+        ctx.undo(name, local) if hop["do"] == "local" else ctx.undo(name, release, [booking], hop["refusals"])
+    )
+    if not ctx._run.is_past:
+        History.current.note("booked", ctx.execution_id, booking=booking)
+    return [booking]
+
+
+async def _call(app: App, ctx: Context, hop: Hop) -> list[str]:
+    task, plans = app.tasks[hop["kind"]].using(name=hop["name"]), hop["plans"]
+    match hop["do"]:
         case "map" | "outcomes":
-            found = await ctx.map(task, plans, return_exceptions=hop == "outcomes")
+            found = await ctx.map(task, plans, return_exceptions=hop["do"] == "outcomes")
             return [booking for each in found if not isinstance(each, StepFailed) for booking in each]
         case "workflow":
-            flow = app.workflow("workflow")
+            flow = app.workflow(hop["name"])
             first = flow.add(task.using(name="first"), plans[0])
             return await ctx.call(flow.add(task.using(name="second"), plans[1], first.result))
+        case "race":
+            flow = app.workflow(hop["name"])
+            return await ctx.call(
+                flow.first([flow.add(task.using(name=n), each) for n, each in zip("xy", plans, strict=True)])
+            )
         case "submit":
-            History.current.note("leaves_booking", (await ctx.submit(task, plans[0])).id)
+            submitted = await ctx.submit(task, plans[0])
+            if not ctx._run.is_past:
+                History.current.note("submits", ctx.execution_id, name=hop["name"], task=submitted.id)
             return []
-    return await ctx.call(task, plans[0])
+        case "caught":
+            with contextlib.suppress(StepFailed):
+                return await ctx.call(task, plans[0])
+            return []
+    bookings = await ctx.call(task, plans[0])
+    if hop["do"] == "own":
+        await ctx.undo(hop["name"], release, bookings)
+    return bookings
 
 
 def _sagas(outcome: Any, history: History) -> Iterator[tuple[Any, set[str]]]:
@@ -159,7 +240,9 @@ def check_results(outcome: Any, history: History) -> None:
 def check_releases(outcome: Any, history: History) -> None:
     """A booking is in its saga's result, or a failed undoing shows it, or it is released: without faults once."""
     released = Counter(note.booking for note in history.notes["released"])
-    submitted = {note.run for note in history.notes["leaves_booking"]}
+    submitted = {note.task for note in history.notes["submits"]}
+    from_steps = {each.execution_id for each in history.requested("execution.replay") if each.from_step}
+    by_hand = {each.execution_id for each in history.requested("execution.replay")}
     undoings = sorted(outcome.runs.values(), key=lambda each: each.info.created_at_ms)
     last_undoing = {each.info.tags.get(UNDOES_TAG): each for each in undoings}
 
@@ -171,14 +254,33 @@ def check_releases(outcome: Any, history: History) -> None:
         )
         ended = (last_undoing.get(each.info.execution_id) for each in above if each.state != "completed")
         is_shown = any(each is not None and each.state == "failed" for each in ended)
-        return is_on_its_own or (is_shown and history.counts[booking, "release"] > 0)
+        # An operator who reruns from a step has its work done again, undone or not.
+        is_shown |= any(each.info.execution_id in from_steps for each in above)
+        is_loser = "r" in booking.split()[1] and above[-1].state == "completed"
+        is_on_its_own |= any(
+            each.info.execution_id in by_hand for each in above[:-1]
+        )  # its caller has gone on
+        return is_on_its_own or is_loser or (is_shown and history.counts[booking, "release"] > 0)
 
     for top, ids in _sagas(outcome, history):
         booked = {note.booking for note in history.notes["booked"] if note.run in ids}
-        if twice := [each for each in booked if released[each] > 1 and not history.faults]:
+        is_calm = not history.faults and not history.counts[top.info.execution_id, "note interrupts"]
+        if twice := [each for each in booked if released[each] > 1 and is_calm]:
             history.violate("a booking is released twice", sorted(twice), top.info.execution_id)
         if lost := [each for each in booked - {*released, *_held_by(top)} if not may_stay(each)]:
             history.violate("a booking is forgotten", sorted(lost), top.info.execution_id)
 
 
-CHECKS = [check_results, check_releases]
+def check_submits(outcome: Any, history: History) -> None:
+    """A submitted task does not stay cancelled for the end of a submitter that has succeeded since."""
+    lives = {note.run for note in history.notes["relays_anew"]}
+    last = {(note.run, note.name): note.task for note in history.notes["submits"]}
+    for _, ids in _sagas(outcome, history):
+        for (run, _name), task in last.items():
+            if run in ids - lives and task in ids and outcome.runs[run].state == "completed":
+                ended = outcome.runs[task]
+                if ended.state == "cancelled" and ended.lease_events[-1].actor == "flow_cascade":
+                    history.violate("a submitted task is lost", task, run)
+
+
+CHECKS = [check_results, check_releases, check_submits]

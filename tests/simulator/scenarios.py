@@ -110,14 +110,25 @@ def _sagas(seed: str) -> list[Event]:
     chance, events = random.Random(f"{seed}/sagas"), []
     drawer = Drawer(chance, [], [])
     for run in ("g0", "g1")[: 2 * (chance.random() < 0.25)]:
-        plan = [*sagas.draw_plan(chance), ["sleep", 0, chance.randrange(4)]]
+        plan = [
+            *sagas.draw_plan(chance, run),
+            {"do": "sleep", "name": "last", "refusals": chance.randrange(4)},
+        ]
         saga = {"act": "submit_saga", "id": run, "namespace": "default", "plan": plan}
         events.append(saga | {"moves": sagas.draw_moves(chance)} | drawer.maybe(0.25, in_workflow=[1]))
         events += [
-            {"act": "operate", "run": run, "ops": [draw_operation(chance, ["cancel", "revoke"])]}
+            {
+                "act": "operate",
+                "run": run,
+                "ops": [draw_operation(chance, ["cancel", "revoke", "fail", "rerun"])],
+            }
             | drawer.maybe(1, t=range(20), below=range(10**6))
             for _ in range(chance.choice([0, 0, 3]))
         ]
+    if '"submit"' in json.dumps(events):  # the submitted task is cancelled with its submitter
+        nap = {"do": "sleep", "name": "nap", "refusals": 1}
+        plan = [{"do": "submit", "name": "g2", "kind": "saga", "plans": [[nap]]}, nap]
+        events.append(events[0] | {"id": "g2", "plan": plan, "moves": [[2, "cancel"], [2, "rerun"]]})
     return events
 
 

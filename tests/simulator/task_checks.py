@@ -399,12 +399,14 @@ def _may_not_undo(result: Any, outcome: Outcome, history: History) -> bool:
 
 def check_warnings(outcome: Outcome, history: History) -> None:
     """Correct code is not warned of. Events of the worker's own have names, and warnings about code are sentences."""
+    from_steps = {each.execution_id for each in history.requested("execution.replay") if each.from_step}
     for line in history.warnings:
         found = re.search(r"event=['\"]([^=]* [^=]* [^=]* .*) execution_id='([^']+)'", line)
         if not found or not outcome.is_one_story(found[2]) or _has_changed(history, found[2]):
             continue
         if "is undone with its stored arguments" in found[1] and (
             found[2] not in outcome.runs
+            or outcome.runs[found[2]].info.tags[UNDOES_TAG] in from_steps  # which gave a step a new key
             or history.counts[outcome.runs[found[2]].info.tags[UNDOES_TAG], "note drifts"]
         ):
             continue
