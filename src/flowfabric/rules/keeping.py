@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from flowfabric.contract import limits
 from flowfabric.contract.states import CancelSource
 from flowfabric.rules.due_between import is_flow, is_kept, is_undoer, keeps_children
 from flowfabric.rules.view import Subject, View
+
+UNDOING_OUTLASTS_MS: Final = 60_000
+"""Timers that are due together are served in any order, and a run must not be rerun after its undoing has gone."""
 
 
 def kept_until_ms(view: View, subject: Subject, parent: Subject | None) -> int:
@@ -22,9 +27,12 @@ def kept_until_ms(view: View, subject: Subject, parent: Subject | None) -> int:
     is_stopped = subject.relations.outlives and subject.record.cancelled_by == CancelSource.FLOW_CASCADE.value
     if (is_flow(subject) or is_stopped) and not parent.has_succeeded:
         until_ms = max(until_ms, view.now_ms + _retention_ms(parent))
+    parents_ms = parent.record.retention_due_at_ms or 0
+    if is_flow(parent) or is_undoer(parent):
+        until_ms = max(until_ms, parents_ms)
     # A rerun reads in the undoing which steps to do again, and the next undoing which called tasks to leave out.
-    if is_flow(parent) or is_undoer(parent) or (subject.relations.undoes and parent.relations.was_undone):
-        until_ms = max(until_ms, parent.record.retention_due_at_ms or 0)
+    if subject.relations.undoes and parent.relations.was_undone:
+        until_ms = max(until_ms, min(parents_ms + UNDOING_OUTLASTS_MS, limits.TIMESTAMP_MAX_MS))
     if _is_for_undoing(subject, parent):
         until_ms = max(until_ms, _to_undo_until_ms(view, subject, parent))
     return until_ms
