@@ -201,6 +201,29 @@ async def test_a_failure_is_listed_and_tried_again(ff: Lab) -> None:
 
 
 @app.task
+async def reviewed(ctx: Context) -> None:
+    booking = await ctx.step("flight", book, await ctx.step_key("flight"))
+    await ctx.undo("flight", release, booking)
+    await ctx.wait_for_signal("review", about=booking)
+
+
+async def test_an_open_approval_of_an_undone_step_says_how_to_ask_anew(ff: Lab) -> None:
+    run = ff.client.run((await ff.submit(reviewed)).id)
+    await run.cancel()
+    await ff.advance(seconds=1)
+    await run.rerun()
+    await ff.advance(seconds=1)
+    assert "rerun from the step 'review'" in (await run.describe()).failure.message
+    await run.rerun(from_step="review")
+    await ff.advance(seconds=1)
+    await run.approve("review", by="anna")
+    await ff.advance(seconds=1)
+    assert await run.state() is PublicState.COMPLETED
+    assert [each.split()[0] for each in happened] == ["book", "release"] * 2 + ["book"]
+    assert len(set(happened)) == 5
+
+
+@app.task
 async def package(ctx: Context) -> None:
     await both(ctx, "flight")
     await both(ctx, "hotel")

@@ -52,10 +52,13 @@ async def create_waitpoint(
     try:
         return await run.send(run.stores.suspension.create_waitpoint, command)
     except AboutChanged:
+        remedy = "have a step return what it is about, or give the wait a new name"
+        if (await journal.read()).undone:
+            remedy = f"steps were undone and done again. To ask anew, rerun from the step {name!r}"
         with run.fatal_errors():
             raise PermanentError(
                 f"{name!r} asks about something else than before the task started again, and nobody has decided "
-                "about that: have a step return what it is about, or give the wait a new name",
+                f"about that: {remedy}",
                 category=AboutChanged.code,
             ) from None
     except (InvalidInput, NotSuspendable) as error:
