@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import math
 import random
 from collections import Counter
 from collections.abc import Iterator
@@ -42,7 +43,9 @@ Hop = dict[str, Any]
 
 
 def draw_plan(chance: random.Random, place: str, depth: int = 0) -> list[Hop]:
-    hops = chance.choices([*_hops(depth), "anew", "both"], k=chance.randint(1, 3))
+    hops = chance.choices(
+        [*_hops(depth), "anew", "both", "both", "first", "fallback"], k=chance.randint(1, 3)
+    )
     return [_draw_hop(chance, do, f"{place}.{number}", depth) for number, do in enumerate(hops)]
 
 
@@ -51,15 +54,20 @@ def _hops(depth: int) -> list[str]:
 
 
 def _draw_hop(chance: random.Random, do: str, place: str, depth: int) -> Hop:
-    """Return a hop. Its name is its place in the whole saga, and has an `r` below a race."""
+    """Return a hop. Its name is its place in the whole saga, and has an `r` where its work may be in vain."""
     hop = {"do": do, "name": place}
-    if do == "both":
+    if do in ("both", "first", "fallback"):
+        place += "r" * (do != "both")
         return hop | {
             "hops": [_draw_hop(chance, chance.choice(_hops(depth)), place + n, depth) for n in "ab"]
         }
     if do in CALLS:
         plans = [draw_plan(chance, place + "r" * (do == "race") + n, depth + 1) for n in "xy"]
-        return hop | {"plans": plans, "kind": chance.choice([*OPTIONS, "saga", "saga"])}
+        return hop | {
+            "plans": plans,
+            "kind": chance.choice([*OPTIONS, "saga", "saga"]),
+            "numbered": do != "own" and chance.random() < 0.6,
+        }
     return hop | {"seconds": chance.choice([0, 0, 1]), "refusals": chance.choice([0, 0, 0, 1, 2])}
 
 
@@ -113,6 +121,7 @@ async def book(run: str, hop: Hop, key: str = "") -> str:
 async def release(bookings: list[str], refusals: int = 0) -> None:
     history = History.current
     for booking in bookings:
+        history.note("releasing", booking.split()[0], booking=booking)
         if history.count(booking, "release") <= refusals:
             raise PermanentError(REFUSAL)
         history.count(booking, "released")
@@ -124,13 +133,16 @@ async def _fail_once(run: str, hop: Hop) -> None:
         raise (PermanentError if hop["seconds"] else ConnectionError)("not yet")
 
 
-def add_tasks(app: App) -> None:
+def add_tasks(app: App, version: int) -> None:
+    """Add the tasks. Version 2 has renamed the steps that book."""
+
     async def saga(ctx: Context, plan: list[Hop], held: tuple[str, ...] = ()) -> list[str]:
+        History.current.note("saga", ctx.execution_id, version=version)
         for number, hop in enumerate(plan):
             if hop["do"] == "anew":
                 History.current.note("relays_anew", ctx.execution_id)
                 await ctx.begin_anew(plan=plan[number + 1 :], held=held)
-            held += (*await _hop(app, ctx, hop),)
+            held += (*await _hop(app, ctx, hop | {"version": version}),)
         return [*held]
 
     for kind, options in OPTIONS.items():
@@ -147,43 +159,60 @@ async def _hop(app: App, ctx: Context, hop: Hop) -> list[str]:
         case "fail":
             return await ctx.step(name, _fail_once, run, hop) or []
         case "both":
-            first, second = await asyncio.gather(*(_hop(app, ctx, each) for each in hop["hops"]))
+            first, second = await asyncio.gather(*(_hop(app, ctx, _below(hop, each)) for each in hop["hops"]))
             return first + second
+        case "first":
+            a, b = (_hop(app, ctx, _below(hop, each)) for each in hop["hops"])
+            return (await ctx.first(name, a=a, b=b))[1]
+        case "fallback":
+            with contextlib.suppress(StepFailed):
+                return await _hop(app, ctx, _below(hop, hop["hops"][0]))
+            return await _hop(app, ctx, _below(hop, hop["hops"][1]))
         case "inner":
             return await ctx.step(name, _book, ctx, hop | {"name": f"{name}i"})
         case "keyed":
-            key = await ctx.step_key(name)
-            await ctx.undo(name, release, [f"{run} {name} {key}"], hop["refusals"])
-            return [await ctx.step(name, book, run, hop, key)]
+            own, former = _names(hop)
+            key = await ctx.step_key(own, **former)
+            await ctx.undo(own, release, [f"{run} {name} {key}"], hop["refusals"], **former)
+            return [await ctx.step(own, book, run, hop, key, **former)]
     return await (_call(app, ctx, hop) if hop["do"] in CALLS else _book(ctx, hop))
+
+
+def _below(hop: Hop, inner: Hop) -> Hop:
+    return inner | {"version": hop["version"]}
+
+
+def _names(hop: Hop) -> tuple[str, dict[str, str]]:
+    return (hop["name"], {}) if hop["version"] == 1 else (f"{hop['name']}-new", {"formerly": hop["name"]})
 
 
 async def _book(ctx: Context, hop: Hop) -> list[str]:
     async def local() -> None:
         await release([booking], hop["refusals"])
 
-    name, steps = hop["name"], ctx.using(retries=2, backoff="1s") if hop["do"] == "retried" else ctx
-    booking = await steps.step(name, book, ctx.execution_id, hop)
-    await (
-        ctx.undo(name, local) if hop["do"] == "local" else ctx.undo(name, release, [booking], hop["refusals"])
-    )
+    (name, former), steps = _names(hop), ctx.using(retries=2, backoff="1s") if hop["do"] == "retried" else ctx
+    booking = await steps.step(name, book, ctx.execution_id, hop, **former)
+    how = (local,) if hop["do"] == "local" else (release, [booking], hop["refusals"])
+    await ctx.undo(name, *how, **former)
     if not ctx._run.is_past:
         History.current.note("booked", ctx.execution_id, booking=booking)
     return [booking]
 
 
 async def _call(app: App, ctx: Context, hop: Hop) -> list[str]:
-    task, plans = app.tasks[hop["kind"]].using(name=hop["name"]), hop["plans"]
+    task, plans, name = app.tasks[hop["kind"]], hop["plans"], "workflow"
+    if not hop.get("numbered"):
+        task, name = task.using(name=hop["name"]), hop["name"]
     match hop["do"]:
         case "map" | "outcomes":
             found = await ctx.map(task, plans, return_exceptions=hop["do"] == "outcomes")
             return [booking for each in found if not isinstance(each, StepFailed) for booking in each]
         case "workflow":
-            flow = app.workflow(hop["name"])
+            flow = app.workflow(name)
             first = flow.add(task.using(name="first"), plans[0])
             return await ctx.call(flow.add(task.using(name="second"), plans[1], first.result))
         case "race":
-            flow = app.workflow(hop["name"])
+            flow = app.workflow(name)
             return await ctx.call(
                 flow.first([flow.add(task.using(name=n), each) for n, each in zip("xy", plans, strict=True)])
             )
@@ -203,7 +232,7 @@ async def _call(app: App, ctx: Context, hop: Hop) -> list[str]:
 
 
 def _sagas(outcome: Any, history: History) -> Iterator[tuple[Any, set[str]]]:
-    """Yield each saga with the ids below it, unless it has succeeded twice or an undoing was cut short."""
+    """Yield each saga with the ids below it, except after two successes, a rollback or a cut-off undoing."""
     for note in history.notes["submitted"]:
         if note.act != "submit_saga" or note.run not in outcome.runs or outcome.may_be_forgotten(note.run):
             continue
@@ -221,7 +250,8 @@ def _sagas(outcome: Any, history: History) -> Iterator[tuple[Any, set[str]]]:
         is_repeated = any(
             each.state.value == "ended_success" for run in below.values() for each in run.attempts[:-1]
         )
-        if not is_cut and not is_repeated:
+        versions = [each.version for each in history.notes["saga"] if each.run in below]
+        if not is_cut and not is_repeated and versions == sorted(versions):
             yield top, set(below)
 
 
@@ -271,6 +301,22 @@ def check_releases(outcome: Any, history: History) -> None:
             history.violate("a booking is forgotten", sorted(lost), top.info.execution_id)
 
 
+def check_paid_twice(outcome: Any, history: History) -> None:
+    """Nothing is booked again before its earlier booking is released, or that is refused."""
+    by_hand = {each.execution_id for each in history.requested("execution.replay")}
+    on_their_own = {note.task for note in history.notes["submits"]}
+    tried_at = {note.booking: note.t for note in reversed(history.notes["releasing"])}
+    for top, ids in _sagas(outcome, history):
+        last: dict[str, str] = {}
+        for note in (each for each in history.notes["booked"] if each.run in ids):
+            place = note.booking.split()[1]
+            before, last[place] = last.get(place, note.booking), note.booking
+            above = {each.info.execution_id for each in outcome.lineage(before.split()[0]) if each is not top}
+            is_own = before != note.booking and above.isdisjoint(by_hand | on_their_own)
+            if is_own and tried_at.get(before, math.inf) > note.t:
+                history.violate("a booking is made twice", (before, note), top.info.execution_id)
+
+
 def check_submits(outcome: Any, history: History) -> None:
     """A submitted task does not stay cancelled for the end of a submitter that has succeeded since."""
     lives = {note.run for note in history.notes["relays_anew"]}
@@ -283,4 +329,4 @@ def check_submits(outcome: Any, history: History) -> None:
                     history.violate("a submitted task is lost", task, run)
 
 
-CHECKS = [check_results, check_releases, check_submits]
+CHECKS = [check_results, check_releases, check_paid_twice, check_submits]

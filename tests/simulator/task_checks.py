@@ -404,6 +404,8 @@ def check_warnings(outcome: Outcome, history: History) -> None:
         found = re.search(r"event=['\"]([^=]* [^=]* [^=]* .*) execution_id='([^']+)'", line)
         if not found or not outcome.is_one_story(found[2]) or _has_changed(history, found[2]):
             continue
+        if len({note.version for note in history.notes["saga"] if note.run == found[2]}) > 1:
+            continue
         if "is undone with its stored arguments" in found[1] and (
             found[2] not in outcome.runs
             or outcome.runs[found[2]].info.tags[UNDOES_TAG] in from_steps  # which gave a step a new key

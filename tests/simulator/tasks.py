@@ -85,7 +85,7 @@ def app(version: int) -> App:
         function = in_thread if kind.endswith("threaded") else on_loop if version == 1 else newer
         made.task(function, **{"name": kind} | options | changed)
     relays.add_tasks(made)
-    sagas.add_tasks(made)
+    sagas.add_tasks(made, version)
     return made
 
 
