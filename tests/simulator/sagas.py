@@ -66,7 +66,7 @@ def _draw_hop(chance: random.Random, do: str, place: str, depth: int) -> Hop:
         return hop | {
             "plans": plans,
             "kind": chance.choice([*OPTIONS, "saga", "saga"]),
-            "numbered": do != "own" and chance.random() < 0.6,
+            "numbered": do not in ("own", "submit") and chance.random() < 0.6,
         }
     return hop | {"seconds": chance.choice([0, 0, 1]), "refusals": chance.choice([0, 0, 0, 1, 2])}
 
