@@ -201,6 +201,33 @@ async def test_a_failure_is_listed_and_tried_again(ff: Lab) -> None:
 
 
 @app.task
+async def quote(ctx: Context) -> str:
+    await ctx.sleep("thinking", "1m")
+    return "bus"
+
+
+@app.task
+async def coach(ctx: Context) -> None:
+    flow = app.workflow("coach")
+    await ctx.call(flow.add(reserve, flow.add(quote).result))
+    await ctx.wait_for_signal("confirmed")
+
+
+async def test_a_member_is_undone_after_the_rerun_of_its_dependency(ff: Lab) -> None:
+    """Its input cannot be read then, and its stored functions need none."""
+    run = ff.client.run((await ff.submit(coach)).id)
+    await ff.advance(minutes=2)
+    flow = (await read_members(ff.backend, run.id))[0].execution.execution_id
+    (first,) = [each for each in await read_members(ff.backend, flow) if each.execution.kind == "quote"]
+    await ff.client.run(first.execution.execution_id).rerun()
+    await ff.advance(seconds=1)
+    await run.cancel()
+    await ff.advance(seconds=1)
+    assert undone() == ["release bus"]
+    assert (await run.describe()).undoing.public_state is PublicState.COMPLETED
+
+
+@app.task
 async def reviewed(ctx: Context) -> None:
     booking = await ctx.step("flight", book, await ctx.step_key("flight"))
     await ctx.undo("flight", release, booking)
