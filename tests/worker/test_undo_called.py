@@ -17,6 +17,7 @@ from flowfabric.contract.states import PublicState
 from flowfabric.testing import Lab
 from flowfabric.worker import calls
 from flowfabric.worker.journal import Journal
+from flowfabric.worker.members import read_members
 from flowfabric.worker.undoing_called import ONE_BY_ONE_MAX
 
 app = App("travel")
