@@ -406,6 +406,34 @@ async def test_without_room_for_earlier_steps_a_run_goes_on_and_its_rerun_warns(
 
 
 @app.task
+async def two_lives(ctx: Context, way: str, life: int = 0) -> None:
+    if life == 0:
+        await both(ctx, "visa")
+    elif life == 1:
+        await (ctx.call(reserve, "flight") if way == "call" else both(ctx, "flight"))
+    if life == 0 or (life == 1 and way == "third life"):
+        await ctx.begin_anew(way=way, life=life + 1)
+    await ctx.wait_for_signal("confirmed")
+
+
+@pytest.mark.parametrize("way", ["step", "call", "third life"])
+async def test_a_rerun_does_not_go_back_past_a_deed_that_is_not_undone(ff: Lab, way: str) -> None:
+    """It would book the flight again, and forget the first one."""
+    run = ff.client.run((await ff.submit(two_lives, way)).id)
+    broken.add("flight")
+    await run.cancel()
+    await ff.advance(seconds=1)
+    assert undone() == ["release visa"]
+    broken.clear()
+    await run.rerun()
+    await ff.advance(seconds=1)
+    assert (await run.describe()).failure.category == "not_undone" and happened == ["release flight"]
+    await run.rerun()
+    await ff.advance(seconds=1)
+    assert happened == ["release flight", "book visa", "book flight"]
+
+
+@app.task
 async def shopping(ctx: Context) -> None:
     await ctx.map(buy, ["bread", "caviar"], return_exceptions=True)
     await ctx.wait_for_signal("confirmed")

@@ -128,6 +128,31 @@ async def check_undone_calls(
         )
 
 
+async def check_may_go_back(
+    run: Attempt, lives: Sequence[int], undoing: ExecutionInfo, undone: Mapping[str, UndoRecord]
+) -> None:
+    """Fail a rerun that would drop these lives of its run, 0 for the last, with a deed that its undoing has left."""
+    if undoing.public_state is PublicState.COMPLETED:
+        return
+    left: list[str] = []
+    calls = [each.call for each in await read_undoers(run.reads, undoing) if not each.is_recorded(undone)]
+    for life in lives:
+        command = StepList(execution_id=run.lease.execution_id, earlier=life, payloads=False)
+        steps = (await run.reads.step.list(command)).steps
+        done = set(find_undone(steps, undone, life))
+        for name in (step.name for step in steps if step.name not in done):
+            if name.startswith(TO_UNDO):
+                left.append(undone_by(name)[1])
+            elif undone_name(name.removesuffix(name_came("")), life) in calls:
+                left.append(name)
+    if left:
+        raise PermanentError(
+            f"{left[0]!r} is not undone, and the rerun would do it again: it goes back to before the run began anew. "
+            "The undoing begins again. Rerun this run when that has succeeded",
+            category="not_undone",
+        )
+
+
 def _has_gone_on(run: Attempt, journal: Journal, undoing: ExecutionInfo) -> bool:
     """Say whether a rerun has stored anything since an undoing."""
     return any(
