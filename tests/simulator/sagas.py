@@ -10,6 +10,7 @@ import contextlib
 import json
 import math
 import random
+import re
 from collections import Counter
 from collections.abc import Iterator
 from itertools import pairwise
@@ -63,6 +64,8 @@ def _draw_hop(chance: random.Random, do: str, place: str, depth: int) -> Hop:
         }
     if do in CALLS:
         plans = [draw_plan(chance, place + "r" * (do == "race") + n, depth + 1) for n in "xy"]
+        if do == "own" and re.search('"(race|first|fallback)"', json.dumps(plans)):
+            hop["do"] = "call"  # a caller cannot release the bookings of losers
         return hop | {
             "plans": plans,
             "kind": chance.choice([*OPTIONS, "saga", "saga"]),
@@ -227,7 +230,6 @@ async def _call(app: App, ctx: Context, hop: Hop) -> list[str]:
             return []
     bookings = await ctx.call(task, plans[0])
     if hop["do"] == "own":
-        History.current.note("takes_over", ctx.execution_id, name=hop["name"])
         await ctx.undo(hop["name"], release, bookings)
     return bookings
 
@@ -274,7 +276,6 @@ def check_releases(outcome: Any, history: History) -> None:
     submitted = {note.task for note in history.notes["submits"]}
     from_steps = {each.execution_id for each in history.requested("execution.replay") if each.from_step}
     by_hand = {each.execution_id for each in history.requested("execution.replay")}
-    taken_over = tuple(note.name for note in history.notes["takes_over"])
     undoings = sorted(outcome.runs.values(), key=lambda each: each.info.created_at_ms)
     last_undoing = {each.info.tags.get(UNDOES_TAG): each for each in undoings}
 
@@ -288,8 +289,7 @@ def check_releases(outcome: Any, history: History) -> None:
         is_shown = any(each is not None and each.state == "failed" for each in ended)
         # An operator who reruns from a step has its work done again, undone or not.
         is_shown |= any(each.info.execution_id in from_steps for each in above)
-        place = booking.split()[1]
-        is_loser = "r" in place and (above[-1].state == "completed" or place.startswith(taken_over))
+        is_loser = "r" in booking.split()[1] and above[-1].state == "completed"
         is_on_its_own |= any(
             each.info.execution_id in by_hand for each in above[:-1]
         )  # its caller has gone on

@@ -392,14 +392,18 @@ def _may_not_undo(result: Any, outcome: Outcome, history: History) -> bool:
     undoings = (run for run in outcome.runs.values() if UNDOES_TAG in run.info.tags)
     is_unsure = "there may be more to undo, but the task raised" in result.message
     is_unsure |= "the task does not end, and works outside" in result.message and bool(history.notes["idles"])
-    is_unsure |= sagas.REFUSAL in result.message or "is undone only in part" in result.message
+    is_unsure |= sagas.REFUSAL in result.message or "Rerun this run when that has succeeded" in result.message
     is_unsure |= "was rerun since" in result.message and any(map(outcome.was_rerun, outcome.runs))
     return is_unsure or history.had("deploy", "canary") or any(run.state == "cancelled" for run in undoings)
 
 
 def check_warnings(outcome: Outcome, history: History) -> None:
     """Correct code is not warned of. Events of the worker's own have names, and warnings about code are sentences."""
-    from_steps = {each.execution_id for each in history.requested("execution.replay") if each.from_step}
+    with_new_values = {  # by a rerun from one of their steps, or of a task below them
+        run.info.execution_id
+        for each in history.requested("execution.replay")
+        for run in [*outcome.lineage(each.execution_id)][0 if each.from_step else 1 :]
+    }
     for line in history.warnings:
         found = re.search(r"event=['\"]([^=]* [^=]* [^=]* .*) execution_id='([^']+)'", line)
         if not found or not outcome.is_one_story(found[2]) or _has_changed(history, found[2]):
@@ -408,7 +412,7 @@ def check_warnings(outcome: Outcome, history: History) -> None:
             continue
         if "is undone with its stored arguments" in found[1] and (
             found[2] not in outcome.runs
-            or outcome.runs[found[2]].info.tags[UNDOES_TAG] in from_steps  # which gave a step a new key
+            or outcome.runs[found[2]].info.tags[UNDOES_TAG] in with_new_values
             or history.counts[outcome.runs[found[2]].info.tags[UNDOES_TAG], "note drifts"]
         ):
             continue
