@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from flowfabric import App, Context, PermanentError, StepFailed
-from flowfabric.contract.errors import JournalFull
+from flowfabric.contract.errors import ExecutionNotTerminal, JournalFull
 from flowfabric.contract.execution import ExecutionReadInfo
 from flowfabric.contract.flow import FlowCancel
 from flowfabric.contract.relations import CancellationPolicy
@@ -591,6 +591,49 @@ async def test_a_rerun_that_ends_before_it_begins_undoes_nothing_again(
         await run.cancel()
         await ff.advance(minutes=3)
         assert happened == (["book ferry"] * booked + ["release ferry"] * booked) * (1 + is_begun)
+
+
+@app.task
+async def stubborn(ctx: Context) -> None:
+    await ctx.undo("ferry", release_slowly, await ctx.step("ferry", book, "ferry"), 20)
+    await ctx.wait_for_signal("never")
+
+
+async def failed_undoing(ff: Lab, workflow: Any) -> tuple[Any, Any, Any]:
+    """Return a cancelled workflow, its last member, and the undoing of that, which would succeed now."""
+    flow = ff.client.run((await ff.submit(workflow)).id)
+    await ff.advance(minutes=2)
+    member = ff.client.run((await read_members(ff.backend, flow.id))[-1].execution.execution_id)
+    broken.add("ferry")
+    await flow.cancel()
+    await ff.advance(minutes=1)
+    broken.clear()
+    return flow, member, ff.client.run((await member.describe()).undoing.execution_id)
+
+
+async def test_an_undoing_is_not_rerun_beside_a_later_one(ff: Lab) -> None:
+    flow, member, first = await failed_undoing(ff, app.workflow("trip").add(stubborn))
+    for operation in (flow.rerun, flow.cancel, flow.rerun):
+        await operation()
+        await ff.advance(seconds=1)
+    with pytest.raises(ExecutionNotTerminal, match="another undoing"):
+        await first.rerun()
+    await ff.advance(minutes=2)
+    assert await member.state() is PublicState.SUSPENDED
+    assert happened == ["book ferry", "release ferry", "book ferry"]
+
+
+async def test_an_undoing_is_rerun_while_its_run_waits_for_a_dependency(ff: Lab) -> None:
+    """The run then waits for the undoing, so that must not wait for the run's next end."""
+    workflow = app.workflow("trip")
+    flow, member, undoing = await failed_undoing(ff, workflow.after(workflow.add(quote)).add(stubborn))
+    await flow.rerun()
+    await ff.client.run((await read_members(ff.backend, flow.id))[0].execution.execution_id).rerun()
+    assert await member.state() is PublicState.WAITING_CHILDREN
+    await undoing.rerun()
+    await ff.advance(minutes=2)
+    assert await member.state() is PublicState.SUSPENDED
+    assert happened == ["book ferry", "release ferry", "book ferry"]
 
 
 @app.task
