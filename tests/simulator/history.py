@@ -89,6 +89,11 @@ class History(logging.Handler):
     def requested(self, *names: str) -> list[Any]:
         return [command for _, name, command in self.requests if name in names]
 
+    def submitted_by_tasks(self) -> set[str]:
+        return {
+            call.reply.child_id for call in self.called("flow.call") if call.is_ok and call.command.outlives
+        }
+
     @contextlib.contextmanager
     def during(self, fault: str) -> Iterator[None]:
         index = len(self.faults)

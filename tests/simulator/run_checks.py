@@ -282,18 +282,13 @@ def check_retries(outcome: Outcome, history: History) -> None:
                 history.violate("a task is tried too often", len(attempts), run_id)
 
 
-def _submitted_by_tasks(history: History) -> set[str]:
-    calls = history.called("flow.call")
-    return {call.reply.child_id for call in calls if call.is_ok and call.command.outlives}
-
-
 def check_children(outcome: Outcome, history: History) -> None:
     """A called task does not begin long after its caller was cancelled."""
     if not outcome.is_clock_steady or history.had("kill_server", "freeze_server", "store_away", "full_disk"):
         return
     if history.had("unknown_commits", "slow_store") or history.requested("flow.cancel"):
         return
-    submitted = _submitted_by_tasks(history)
+    submitted = history.submitted_by_tasks()
     for run_id, run in outcome.runs.items():
         caller = outcome.runs.get(run.info.flow_id)
         if caller is None or caller.state != "cancelled" or run_id in submitted or not run.is_of_task:
@@ -381,7 +376,7 @@ def check_undoing(outcome: Outcome, history: History) -> None:
                 unknown = NEVER if event == "promised" else -1.0
                 first_at[note.run, event, note.name] = unknown if is_replayed else note.t
                 names[note.run][event].append(note.name)
-    submitted, by_callers = _submitted_by_tasks(history), _undone_by_callers(history)
+    submitted, by_callers = history.submitted_by_tasks(), _undone_by_callers(history)
     # An operator who cancels many runs may hit one that undoes.
     is_called_off = any(
         each.action == "cancel" for each in history.requested("execution.change_many")

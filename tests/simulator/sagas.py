@@ -19,6 +19,8 @@ from typing import Any
 from flowfabric import App, Client, Context, PermanentError, StepFailed
 from flowfabric.contract.relations import UNDOES_TAG
 from flowfabric.contract.states import PublicState
+from flowfabric.contract.step import UNDOER
+from flowfabric.worker.members import read_members
 from tests.simulator.history import History
 from tests.simulator.loop import pause
 from tests.simulator.persisting import try_once
@@ -34,7 +36,8 @@ BOOKINGS = ("book", "book", "keyed", "keyed", "local", "inner", "retried")
 MOVES = (
     *("cancel", "rerun", "rerun") * 3,
     "rerun_undoing",
-    "rerun_undoing",
+    "rerun_undoings",
+    "rerun_undoings",
     "interrupt_undoing",
     "rerun_from",
 )
@@ -92,8 +95,20 @@ async def operate(client: Client, run: Any, moves: list[Any]) -> None:
             await try_once(getattr(run, move)())
         elif move == "rerun_undoing" and found.undoing and found.undoing.public_state is PublicState.FAILED:
             await try_once(client.run(found.undoing.execution_id).rerun())
+        elif move == "rerun_undoings":
+            await _rerun_undoings(client, run.id)
         elif move == "interrupt_undoing" and await try_once(run.cancel()):
             await _interrupt_undoing(client, run, 0.02 * number)
+
+
+async def _rerun_undoings(client: Client, run: str) -> None:
+    """Rerun all failed undoings at any depth, also earlier ones, and whatever their runs do by now."""
+    for member in await try_once(read_members(client.stores, run)) or ():
+        info = member.execution
+        if member.name != UNDOER:
+            await _rerun_undoings(client, info.execution_id)
+        elif info.public_state is PublicState.FAILED:
+            await try_once(client.run(info.execution_id).rerun())
 
 
 async def _interrupt_undoing(client: Client, run: Any, after_s: float) -> None:
@@ -273,7 +288,7 @@ def check_results(outcome: Any, history: History) -> None:
 def check_releases(outcome: Any, history: History) -> None:
     """A booking is in its saga's result, or a failed undoing shows it, or it is released: without faults once."""
     released = Counter(note.booking for note in history.notes["released"])
-    submitted = {note.task for note in history.notes["submits"]}
+    submitted = history.submitted_by_tasks()
     from_steps = {each.execution_id for each in history.requested("execution.replay") if each.from_step}
     by_hand = {each.execution_id for each in history.requested("execution.replay")}
     undoings = sorted(outcome.runs.values(), key=lambda each: each.info.created_at_ms)
@@ -307,7 +322,9 @@ def check_releases(outcome: Any, history: History) -> None:
 def check_paid_twice(outcome: Any, history: History) -> None:
     """Nothing is booked again before its earlier booking is released, or that is refused."""
     by_hand = {each.execution_id for each in history.requested("execution.replay")}
-    on_their_own = {note.task for note in history.notes["submits"]}
+    if history.requested("execution.change_many"):  # that also reruns the tasks of calls which were made anew
+        return
+    on_their_own = history.submitted_by_tasks()
     tried_at = {note.booking: note.t for note in reversed(history.notes["releasing"])}
     for top, ids in _sagas(outcome, history):
         last: dict[str, str] = {}
