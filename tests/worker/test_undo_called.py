@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from flowfabric import App, Context, PermanentError, StepFailed
 from flowfabric.contract.errors import ExecutionNotTerminal, JournalFull
@@ -16,6 +17,7 @@ from flowfabric.contract.relations import CancellationPolicy
 from flowfabric.contract.states import PublicState
 from flowfabric.testing import Lab
 from flowfabric.worker import calls
+from flowfabric.worker.isolation import Isolation
 from flowfabric.worker.journal import Journal
 from flowfabric.worker.members import read_members
 from flowfabric.worker.undoing_called import ONE_BY_ONE_MAX
@@ -319,6 +321,23 @@ async def test_a_rerun_keeps_no_call_that_is_partly_undone(ff: Lab, way: str) ->
     await run.cancel()
     await ff.advance(seconds=1)
     assert len(undone()) == len(booked)
+
+
+async def test_such_a_rerun_is_reported_also_under_a_later_lease(
+    ff: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a limit has turned it back, its worker reads the journal before anything else."""
+    run, _ = await partly_undone(ff, "call")
+    start = Isolation.run
+
+    def resumed(isolation: Isolation, attempt: Any) -> Any:
+        attempt.held.lease = replace(attempt.lease, resumed=True)
+        return start(isolation, attempt)
+
+    monkeypatch.setattr(Isolation, "run", resumed)
+    await run.rerun()
+    await ff.advance(seconds=1)
+    assert (await run.describe()).failure.category == "not_undone"
 
 
 async def test_a_rerun_of_the_undoing_finishes_a_call(ff: Lab) -> None:

@@ -14,7 +14,7 @@ import msgspec
 from flowfabric.contract.backend import Stores
 from flowfabric.contract.execution import ExecutionInfo
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE
-from flowfabric.contract.relations import FLOW_LANE
+from flowfabric.contract.relations import FLOW_LANE, called_by
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.step import KEY, TO_UNDO, Journal, StepInfo, StepList, short_name
 from flowfabric.worker.attempt import Attempt
@@ -37,7 +37,7 @@ class UndoRecord(msgspec.Struct, frozen=True):
 
     at_ms: int
     attempt_index: int | None
-    """The last attempt whose deeds that were; None when an earlier version undid them."""
+    """The last attempt whose deeds are undone; None when an earlier version undid them."""
 
     def covers(self, step: StepInfo) -> bool:
         """Say whether a step was done before."""
@@ -135,7 +135,7 @@ async def check_may_go_back(
     if undoing.public_state is PublicState.COMPLETED:
         return
     left: list[str] = []
-    calls = [each.call for each in await read_undoers(run.reads, undoing) if not each.is_recorded(undone)]
+    calls = {each.call for each in await read_undoers(run.reads, undoing) if not each.is_recorded(undone)}
     for life in lives:
         command = StepList(execution_id=run.lease.execution_id, earlier=life, payloads=False)
         steps = (await run.reads.step.list(command)).steps
@@ -173,7 +173,7 @@ async def _has_undone_any(stores: Stores, undoer: Undoer) -> bool:
     if undoer.has_succeeded:
         return True
     steps = (await stores.step.list(StepList(execution_id=undoer.info.execution_id, payloads=False))).steps
-    if any(step.outcome == "done" and not step.is_note for step in steps):
+    if any(step.outcome == "done" and not step.is_note and called_by(step.name) is None for step in steps):
         return True
     for each in await read_undoers(stores, undoer.info):
         if await _has_undone_any(stores, each):
