@@ -613,19 +613,27 @@ async def test_a_rerun_that_ends_before_it_begins_undoes_nothing_again(
 
 
 @app.task
+async def dealer(ctx: Context) -> str:
+    await ctx.sleep("thinking", "1m")
+    await both(ctx, "seat")
+    return "bus"
+
+
+@app.task
 async def haggler(ctx: Context) -> None:
-    await ctx.undo("quote", release, await ctx.call(quote))
+    await ctx.undo("dealer", release, await ctx.call(dealer))
     await ctx.wait_for_signal("never")
 
 
 async def test_an_undone_call_does_not_stand_in_for_the_one_that_a_rerun_has_begun(ff: Lab) -> None:
+    """Nor does its task undo it, now that the caller's own registration is forgotten."""
     run = ff.client.run((await ff.submit(haggler)).id)
     await ff.advance(minutes=2)
     for operation in (run.cancel, run.rerun, run.cancel):
         await operation()
         await ff.advance(seconds=5)
     assert (await run.describe()).undoing.public_state is PublicState.COMPLETED
-    assert happened == ["release bus"]
+    assert happened == ["book seat", "release bus"]
 
 
 @app.task

@@ -63,6 +63,12 @@ class Call(msgspec.Struct, frozen=True):
     """Some have waited for others."""
     former: Mapping[ExecutionId, Undoer]
     """The last try of another undoing, for each task that has one."""
+    earlier_undoings: Sequence[ExecutionId]
+    """The run's undoings from before the call."""
+
+    def is_covered_by(self, record: UndoRecord | None) -> bool:
+        """Say whether another undoing has undone it by a function of its caller, and not by its tasks."""
+        return record is not None and not self.former and record.undoing_id not in self.earlier_undoings
 
 
 async def find_calls(
@@ -83,8 +89,10 @@ async def find_calls(
         default=0,
     )
     has_succeeded = ended.public_state is PublicState.COMPLETED
+    undoings: tuple[ExecutionId, ...] = ()
     for member in members:
         info = member.execution
+        undoings += (info.execution_id,) * (member.name == UNDOER)
         if member.name == UNDOER or info.created_at_ms < kept_ms or (member.outlives and has_succeeded):
             continue
         parts = [each async for each in tasks_in(run.reads, member) if _may_have_deeds(each)]
@@ -99,7 +107,7 @@ async def find_calls(
         ]
         if left or not all(each.is_recorded(undone) for each in tried.values()):
             is_ordered = any(each.upstream_count for each in parts)
-            found.append(Call(member.name, info.created_at_ms, left, is_ordered, tried))
+            found.append(Call(member.name, info.created_at_ms, left, is_ordered, tried, undoings))
     return found
 
 

@@ -13,6 +13,7 @@ import msgspec
 
 from flowfabric.contract.backend import Stores
 from flowfabric.contract.execution import ExecutionInfo
+from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE
 from flowfabric.contract.relations import FLOW_LANE, called_by
 from flowfabric.contract.states import PublicState
@@ -38,6 +39,7 @@ class UndoRecord(msgspec.Struct, frozen=True):
     at_ms: int
     attempt_index: int | None
     """The last attempt whose deeds are undone; None when an earlier version undid them."""
+    undoing_id: ExecutionId
 
     def covers(self, step: StepInfo) -> bool:
         """Say whether a step was done before."""
@@ -53,7 +55,7 @@ async def read_undone(stores: Stores, undoings: Sequence[ExecutionInfo]) -> dict
         journal = await stores.step.list(StepList(execution_id=undoing.execution_id))
         failed = failed_names(journal.steps)
         for step in (each for each in journal.steps if each.outcome == "done"):
-            name, found = tried_name(step.name, failed), _decode_undo(step)
+            name, found = tried_name(step.name, failed), _decode_undo(step, undoing.execution_id)
             before = undone.get(name)
             if before is not None and found.at_ms <= before.at_ms:  # by which calls are told apart
                 found = msgspec.structs.replace(found, at_ms=before.at_ms + 1)
@@ -61,10 +63,10 @@ async def read_undone(stores: Stores, undoings: Sequence[ExecutionInfo]) -> dict
     return undone
 
 
-def _decode_undo(step: StepInfo) -> UndoRecord:
+def _decode_undo(step: StepInfo, undoing_id: ExecutionId) -> UndoRecord:
     """Decode the result of a step that has undone another one."""
     index = msgspec.json.decode(step.payload.data) if step.payload.content_type == JSON_CONTENT_TYPE else None
-    return UndoRecord(step.finished_at_ms, index if isinstance(index, int) else None)
+    return UndoRecord(step.finished_at_ms, index if isinstance(index, int) else None, undoing_id)
 
 
 def find_undone(steps: Sequence[StepInfo], undone: Mapping[str, UndoRecord], earlier: int = 0) -> list[str]:
