@@ -28,7 +28,7 @@ def _meetings(events: list[Event]) -> list[Event]:
             found.append(run | {"plan": plan})
         elif each.get("fault") == "payloads_missing":
             plan = [stored, {"do": "sleep", "name": "sleep", "seconds": 1}]
-            found.append(run | {"kind": "simple", "plan": plan, "t": max(0, each["t"] - 1)})
+            found += [run | {"kind": "simple", "plan": plan, "t": max(0, each["t"] - 1)}] * 5
         elif each.get("id") == "r3" and '"finally"' in json.dumps(each):
             plan = [{"do": "except", "name": "except", "items": [failing]}]
             found.append(run | {"kind": "retried", "plan": plan})

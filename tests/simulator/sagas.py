@@ -339,11 +339,12 @@ def check_paid_twice(outcome: Any, history: History) -> None:
 
 def check_submits(outcome: Any, history: History) -> None:
     """A submitted task does not stay cancelled for the end of a submitter that has succeeded since."""
-    lives = {note.run for note in history.notes["relays_anew"]}
+    on_other_ways = {note.run for note in history.notes["relays_anew"]}
+    on_other_ways |= {each.execution_id for each in history.requested("execution.replay") if each.from_step}
     last = {(note.run, note.name): note.task for note in history.notes["submits"]}
     for _, ids in _sagas(outcome, history):
         for (run, _name), task in last.items():
-            if run in ids - lives and task in ids and outcome.runs[run].state == "completed":
+            if run in ids - on_other_ways and task in ids and outcome.runs[run].state == "completed":
                 ended = outcome.runs[task]
                 if ended.state == "cancelled" and ended.lease_events[-1].actor == "flow_cascade":
                     history.violate("a submitted task is lost", task, run)
