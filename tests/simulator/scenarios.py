@@ -212,6 +212,9 @@ def _scripts(seed: str) -> list[Event]:
         script = {"plan": plan, "policy": {"quota_ids": ["gate"]}}
         events.append({"act": "submit_script", "id": run, "scripts": [script]})
         events.append({"act": "operate", "run": run, "ops": [{"op": "signal", "x": 0, "wait": "wait"}]})
+    if chance.random() < 0.25:  # a backlog, so that workers claim while others hold grants
+        script = {"plan": [{"do": "work", "seconds": 0}], "policy": {}}
+        events += [{"act": "submit_script", "id": f"y{number}", "scripts": [script]} for number in range(12)]
     return events
 
 
