@@ -1,4 +1,4 @@
-"""Admitting many runs at once comes to the same as admitting them one by one."""
+"""Admitting runs to their limits: many at once, and after an attempt whose task may have run on."""
 
 from __future__ import annotations
 
@@ -60,3 +60,19 @@ def test_at_once_is_one_by_one() -> None:
             assert [admission.admit(one_by_one, run) for run in runs] == [None] * len(runs), seed
         assert at_once.decision() == one_by_one.decision(), seed
     assert outcomes == {False, True}
+
+
+def test_a_refused_reservation_does_not_keep_an_ended_task_running() -> None:
+    """The reservation is remembered for an hour. The time that its former task had to stop is over."""
+    book = Book(Town(0).book, 1_000_000, EVERYTHING)
+    budget = Limit(concept="budget", name="b", created_at_ms=0, hard={"tokens": 10})
+    run = replace(_run(random.Random(0)), needs=(BUDGET,), estimate={"tokens": 1})
+    book.define(BUDGET.limit, budget)
+    assert admission.admit(book, run) is None
+    timed_out = replace(
+        book.holder(run.execution_id), wanted={"tokens": 20}, runs_on=True, check_at_ms=book.now_ms
+    )
+    book.hold(run.execution_id, timed_out)
+    assert admission.admit(book, replace(run, lease_epoch=2)).held
+    book.define(BUDGET.limit, replace(budget, hard={"tokens": 100}))
+    assert admission.admit(book, replace(run, lease_epoch=3)) is None

@@ -309,7 +309,7 @@ def _remember_wanted(book: Book, holder: Holder) -> None:
     """Remember a refused reservation for a while, without any share."""
     is_running = any(share.runs for share in holder.shares.values())
     until_ms = book.now_ms + limits.WANTED_KEPT_MS if is_running else holder.check_at_ms
-    book.hold(holder.execution_id, replace(holder, shares={}, check_at_ms=until_ms))
+    book.hold(holder.execution_id, replace(holder, shares={}, check_at_ms=until_ms, runs_on=False))
 
 
 def resumable(book: Book, key: str) -> list[ExecutionId]:
