@@ -92,8 +92,10 @@ async def find_calls(
     undoings: tuple[ExecutionId, ...] = ()
     for member in members:
         info = member.execution
-        undoings += (info.execution_id,) * (member.name == UNDOER)
-        if member.name == UNDOER or info.created_at_ms < kept_ms or (member.outlives and has_succeeded):
+        if member.name == UNDOER:
+            undoings += (info.execution_id,)
+            continue
+        if info.created_at_ms < kept_ms or (member.outlives and has_succeeded):
             continue
         parts = [each async for each in tasks_in(run.reads, member) if _may_have_deeds(each)]
         tasks = sorted((each.execution for each in parts), key=lambda each: each.completed_at_ms or 0)

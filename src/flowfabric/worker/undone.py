@@ -123,7 +123,8 @@ async def check_undone_calls(
                     "rest begins again. Rerun this run when that has succeeded, or from that call to leave the rest",
                     category="not_undone",
                 )
-    for name in [each.removesuffix(NOT_KEPT) for each in undone if latest and each.endswith(NOT_KEPT)][:1]:
+    name = next((each.removesuffix(NOT_KEPT) for each in undone if each.endswith(NOT_KEPT)), None)
+    if latest and name is not None:
         TaskLog(run).warning(
             f"the call {name!r} was undone and is not made again: the run has begun anew since, and has not kept the "
             "steps of that time"
