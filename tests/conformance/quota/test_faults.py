@@ -290,6 +290,31 @@ async def test_the_book_is_away(world: World) -> None:
     assert len(leases) == CAP and {lease.execution_id for lease in leases} < set(limited)
 
 
+@pytest.mark.parametrize("is_book_away", [False, True])
+async def test_a_failed_claim_is_answered_after_its_last_write(local: World, is_book_away: bool) -> None:
+    """Else its repetition gets a lease that is about to be turned back."""
+    await local.budget.create(budget_id="b", hard={"tokens": 10})
+    runs = [await local.create(policy=LIMITED) for _ in range(2)]
+    written = []
+
+    class Uneven(Process):
+        async def reach(self, call: Callable[[Any], Awaitable[Any]], argument: Any) -> Any:
+            run = getattr(argument, "execution_id", "")
+            if run == runs[0] or (is_book_away and is_book(run) and has_runs):
+                raise Unavailable("the partition is away")
+            reply = await call(argument)
+            written.append(run)
+            return reply
+
+    has_runs = False
+    process = Uneven(local.backend)
+    await process.lease.claim(claiming(lanes=("other",)))
+    has_runs = True
+    with pytest.raises(Unavailable):
+        await process.lease.claim(claiming())
+    assert runs[1] in written
+
+
 class Apart(Process):
     """A process that finds the clock of the book's partition apart from that of others."""
 

@@ -299,10 +299,15 @@ class Admission:
         limited = [lease for lease in pending.leases if lease.execution_id in pending.runs]
         for lease in limited:
             self._gates.close_unread(lease, pending.runs[lease.execution_id])
-        with suppress(FlowFabricError, TimeoutError):
+
+        async def put_back(lease: Lease) -> None:
+            # The answer waits for the others: a repetition must not get a lease that is on its way back.
+            with suppress(FlowFabricError):
+                await deny(self._decided, lease, Denial())
+
+        with suppress(TimeoutError):
             async with within(HANDED_BACK_WITHIN_S):
-                back = (*limited, *others[pending.most :])
-                await asyncio.gather(*(deny(self._decided, lease, Denial()) for lease in back))
+                await asyncio.gather(*map(put_back, (*limited, *others[pending.most :])))
         return tuple(others[: pending.most])
 
     # Releasing ----------------------------------------------------------------------------------------------------
