@@ -25,14 +25,18 @@ from tests.simulator.history import History
 from tests.simulator.loop import pause
 from tests.simulator.persisting import try_once
 
+LOOPED = "looped_saga"
+"""Only loops call it, so that its calls and their registrations have the same numbers."""
 OPTIONS: dict[str, dict[str, Any]] = {
     "saga": {},
     "brief_saga": {"keep": "1s"},
     "timed_saga": {"timeout": "2s"},
     "isolated_saga": {"process": True},
+    LOOPED: {},
 }
+KINDS = [kind for kind in OPTIONS if kind != LOOPED]
 CALLS = ("call", "call", "caught", "own", "map", "outcomes", "workflow", "race", "submit")
-BOOKINGS = ("book", "book", "keyed", "keyed", "local", "inner", "retried")
+BOOKINGS = ("book", "book", "keyed", "keyed", "local", "inner", "retried", "pair")
 MOVES = (
     *("cancel", "rerun", "rerun") * 3,
     "rerun_undoing",
@@ -48,13 +52,13 @@ Hop = dict[str, Any]
 
 def draw_plan(chance: random.Random, place: str, depth: int = 0) -> list[Hop]:
     hops = chance.choices(
-        [*_hops(depth), "anew", "both", "both", "first", "fallback"], k=chance.randint(1, 3)
+        [*_hops(depth), "anew", "both", "both", "first", "fallback", "loop"], k=chance.randint(1, 3)
     )
     return [_draw_hop(chance, do, f"{place}.{number}", depth) for number, do in enumerate(hops)]
 
 
 def _hops(depth: int) -> list[str]:
-    return [*BOOKINGS, "sleep", "fail", "fail", *CALLS[: 9 * (depth < 2)]]
+    return [*BOOKINGS, "sleep", "fail", "fail", *(CALLS if depth < 2 else ())]
 
 
 def _draw_hop(chance: random.Random, do: str, place: str, depth: int) -> Hop:
@@ -65,13 +69,15 @@ def _draw_hop(chance: random.Random, do: str, place: str, depth: int) -> Hop:
         return hop | {
             "hops": [_draw_hop(chance, chance.choice(_hops(depth)), place + n, depth) for n in "ab"]
         }
+    if do in ("loop", "pair"):
+        return hop | {"hops": [_draw_hop(chance, "book", place + n, depth) for n in "pq"]}
     if do in CALLS:
         plans = [draw_plan(chance, place + "r" * (do == "race") + n, depth + 1) for n in "xy"]
         if do == "own" and re.search('"(race|first|fallback)"', json.dumps(plans)):
             hop["do"] = "call"  # a caller cannot release the bookings of losers
         return hop | {
             "plans": plans,
-            "kind": chance.choice([*OPTIONS, "saga", "saga"]),
+            "kind": chance.choice([*KINDS, "saga", "saga"]),
             "numbered": do not in ("own", "submit") and chance.random() < 0.6,
         }
     return hop | {"seconds": chance.choice([0, 0, 1]), "refusals": chance.choice([0, 0, 0, 1, 2])}
@@ -188,6 +194,17 @@ async def _hop(app: App, ctx: Context, hop: Hop) -> list[str]:
             return await _hop(app, ctx, _below(hop, hop["hops"][1]))
         case "inner":
             return await ctx.step(name, _book, ctx, hop | {"name": f"{name}i"})
+        case "pair":
+            bookings = await ctx.step(name, _book_all, run, hop["hops"])
+            for each, booking in zip(hop["hops"], bookings, strict=True):
+                await _register(ctx, name, booking, release, [booking], each["refusals"])
+            return bookings
+        case "loop":
+            bookings = []
+            for each in hop["hops"]:
+                bookings += await ctx.call(app.tasks[LOOPED], [each])
+                await ctx.undo(LOOPED, release, bookings[-1:], each["refusals"])
+            return bookings
         case "keyed":
             own, former = _names(hop)
             key = await ctx.step_key(own, **former)
@@ -211,10 +228,18 @@ async def _book(ctx: Context, hop: Hop) -> list[str]:
     (name, former), steps = _names(hop), ctx.using(retries=2, backoff="1s") if hop["do"] == "retried" else ctx
     booking = await steps.step(name, book, ctx.execution_id, hop, **former)
     how = (local,) if hop["do"] == "local" else (release, [booking], hop["refusals"])
+    await _register(ctx, name, booking, *how, **former)
+    return [booking]
+
+
+async def _book_all(run: str, hops: list[Hop]) -> list[str]:
+    return [await book(run, hop) for hop in hops]
+
+
+async def _register(ctx: Context, name: str, booking: str, *how: Any, **former: str) -> None:
     await ctx.undo(name, *how, **former)
     if not ctx._run.is_past:
         History.current.note("booked", ctx.execution_id, booking=booking)
-    return [booking]
 
 
 async def _call(app: App, ctx: Context, hop: Hop) -> list[str]:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from flowfabric import App, Context, PermanentError, StepFailed
-from flowfabric.contract.errors import ExecutionNotTerminal
+from flowfabric.contract.errors import ExecutionNotTerminal, FlowAlreadyTerminal
 from flowfabric.contract.execution import ExecutionReadInfo
 from flowfabric.contract.flow import FlowCancel
 from flowfabric.contract.relations import CancellationPolicy
@@ -343,6 +343,20 @@ async def test_an_undoing_is_not_rerun_beside_a_later_one(ff: Lab) -> None:
     await ff.advance(minutes=2)
     assert await member.state() is PublicState.SUSPENDED
     assert happened == ["book ferry", "release ferry", "book ferry"]
+
+
+@pytest.mark.parametrize("since", ["goes on", "has succeeded", "has ended again"])
+async def test_the_undoing_of_an_earlier_end_is_not_rerun(ff: Lab, since: str) -> None:
+    """It would release the ferry of the rerun."""
+    flow, member, first = await failed_undoing(ff, app.workflow("trip").add(stubborn))
+    await flow.rerun()
+    await ff.advance(seconds=1)
+    if since != "goes on":
+        broken.add("ferry")
+        await (member.signal("never") if since == "has succeeded" else flow.cancel())
+        await ff.advance(minutes=2)
+    with pytest.raises(FlowAlreadyTerminal, match="was rerun since this undoing"):
+        await first.rerun()
 
 
 async def test_an_undoing_is_rerun_while_its_run_waits_for_a_dependency(ff: Lab) -> None:

@@ -12,7 +12,7 @@ from flowfabric import App, Context, PermanentError
 from flowfabric.contract.errors import JournalFull
 from flowfabric.contract.states import PublicState
 from flowfabric.testing import Lab
-from flowfabric.worker import calls
+from flowfabric.worker import calls, kept_undos
 from flowfabric.worker.isolation import Isolation
 from flowfabric.worker.members import read_members
 from flowfabric.worker.undoing_called import ONE_BY_ONE_MAX
@@ -301,3 +301,83 @@ async def test_a_rerun_from_a_partly_undone_call_makes_it_anew(ff: Lab) -> None:
     await run.signal("confirmed")
     await ff.advance(seconds=1)
     assert sorted(happened) == booked and await run.state() is PublicState.COMPLETED
+
+
+PARTS = ["flight", "hotel", "car"]
+
+
+@app.task
+async def booker(what: str) -> str:
+    return await book(what)
+
+
+@app.task
+async def tour(ctx: Context, way: str, begins_anew: bool = False) -> None:
+    """Register three undo functions under one name."""
+
+    async def book_all(*, registers: bool = False) -> None:
+        for part in PARTS:
+            await book(part)
+            if registers:
+                await ctx.undo("booker", release, part)
+
+    match way:
+        case "one step":
+            await ctx.step("booker", book_all)
+            for part in PARTS:
+                await ctx.undo("booker", release, part)
+        case "inside":
+            await ctx.step("booker", book_all, registers=True)
+        case "loop":
+            for part in PARTS:
+                await ctx.undo("booker", release, await ctx.call(booker, part))
+        case "before each call":
+            for part in PARTS:
+                await ctx.undo("booker", release, part)
+                await ctx.call(booker, part)
+    if begins_anew:
+        await ctx.begin_anew(way="waits")
+    await ctx.wait_for_signal("confirmed")
+
+
+@pytest.mark.parametrize("stuck", PARTS)
+@pytest.mark.parametrize(
+    ("way", "begins_anew", "stored_max"),
+    [
+        ("one step", False, 9),
+        ("inside", False, 9),
+        ("loop", False, 9),
+        ("loop", True, 9),
+        ("loop", False, 2),
+        ("before each call", False, 9),
+    ],
+)
+async def test_a_rerun_keeps_no_name_with_only_some_of_its_functions_done(
+    ff: Lab, monkeypatch: pytest.MonkeyPatch, way: str, begins_anew: bool, stored_max: int, stuck: str
+) -> None:
+    monkeypatch.setattr(kept_undos, "COUNT_MAX", stored_max)
+    run = ff.client.run((await ff.submit(tour, way, begins_anew)).id)
+    broken.add(stuck)
+    await run.cancel()
+    await ff.advance(seconds=1)
+    assert len(undone()) == len(PARTS) - 1
+    broken.clear()
+    await run.rerun()
+    await ff.advance(seconds=1)
+    assert happened == [f"release {stuck}"]
+    assert "is undone only in part" in (await run.describe()).failure.message
+    await run.rerun()
+    await ff.advance(seconds=1)
+    assert happened[1:] == [f"book {each}" for each in PARTS]
+
+
+@pytest.mark.parametrize("way", ["one step", "inside", "loop", "before each call"])
+async def test_a_rerun_from_such_a_name_does_all_of_it_anew(ff: Lab, way: str) -> None:
+    run = ff.client.run((await ff.submit(tour, way)).id)
+    broken.add("hotel")
+    await run.cancel()
+    await ff.advance(seconds=1)
+    happened.clear()
+    await run.rerun(from_step="booker")
+    await ff.advance(seconds=1)
+    assert happened == [f"book {each}" for each in PARTS]

@@ -6,7 +6,8 @@ the tasks of a call, and the call's step is stored when all of them have succeed
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Container, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -14,11 +15,11 @@ import msgspec
 from flowfabric.contract.backend import Stores
 from flowfabric.contract.execution import ExecutionInfo
 from flowfabric.contract.ids import ExecutionId
-from flowfabric.contract.payloads import JSON_CONTENT_TYPE
 from flowfabric.contract.relations import FLOW_LANE, called_by
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.step import KEY, TO_UNDO, Journal, StepInfo, StepList, short_name
 from flowfabric.worker.attempt import Attempt
+from flowfabric.worker.call_names import with_number
 from flowfabric.worker.errors import PermanentError
 from flowfabric.worker.members import read_members, tasks_in
 from flowfabric.worker.step_records import failed_names, name_came, tried_name, undone_by
@@ -26,11 +27,24 @@ from flowfabric.worker.task_output import TaskLog
 
 NOT_KEPT: Final = " [earlier]"
 """Ends the name of a call from before its run began anew, if the steps of that time are not kept."""
+_NUMBERED_IN_LIFE: Final = re.compile(r"( \[\d+\])( \(\d+\))$")
+"""The undoing numbers the functions of one name last: `pay [1] (2)` stands for the call `pay (2)` of the first life."""
 
 
 def undone_name(name: str, earlier: int) -> str:
     """Return under which name a step is undone: its own, or with a number if the run has begun anew since."""
     return f"{name} [{earlier}]" if earlier else name
+
+
+class OneOfSeveral(msgspec.Struct, frozen=True):
+    """The result of a step that undoes a name with several functions. Other steps have the attempt's index alone."""
+
+    attempt_index: int
+    name: str
+    functions: int
+
+
+_RESULT: Final[msgspec.json.Decoder[int | OneOfSeveral]] = msgspec.json.Decoder(int | OneOfSeveral)
 
 
 class UndoRecord(msgspec.Struct, frozen=True):
@@ -40,6 +54,7 @@ class UndoRecord(msgspec.Struct, frozen=True):
     attempt_index: int | None
     """The last attempt whose deeds are undone; None when an earlier version undid them."""
     undoing_id: ExecutionId
+    among: OneOfSeveral | None = None
 
     def covers(self, step: StepInfo) -> bool:
         """Say whether a step was done before."""
@@ -59,14 +74,20 @@ async def read_undone(stores: Stores, undoings: Sequence[ExecutionInfo]) -> dict
             before = undone.get(name)
             if before is not None and found.at_ms <= before.at_ms:  # by which calls are told apart
                 found = msgspec.structs.replace(found, at_ms=before.at_ms + 1)
-            undone[name] = undone[short_name(name)] = found
+            of_call = _NUMBERED_IN_LIFE.sub(r"\2\1", name)
+            undone |= dict.fromkeys((name, short_name(name), of_call), found)
     return undone
 
 
 def _decode_undo(step: StepInfo, undoing_id: ExecutionId) -> UndoRecord:
     """Decode the result of a step that has undone another one."""
-    index = msgspec.json.decode(step.payload.data) if step.payload.content_type == JSON_CONTENT_TYPE else None
-    return UndoRecord(step.finished_at_ms, index if isinstance(index, int) else None, undoing_id)
+    try:
+        found = _RESULT.decode(step.payload.data)
+    except msgspec.DecodeError:  # earlier versions stored the result of the function
+        return UndoRecord(step.finished_at_ms, None, undoing_id)
+    if isinstance(found, int):
+        return UndoRecord(step.finished_at_ms, found, undoing_id)
+    return UndoRecord(step.finished_at_ms, found.attempt_index, undoing_id, found)
 
 
 def find_undone(steps: Sequence[StepInfo], undone: Mapping[str, UndoRecord], earlier: int = 0) -> list[str]:
@@ -109,51 +130,76 @@ async def read_undoers(stores: Stores, undoing: ExecutionInfo) -> list[Undoer]:
     return found
 
 
-async def check_undone_calls(
+async def find_first_undone_life(
     run: Attempt, journal: Journal, undoings: Sequence[ExecutionInfo], undone: Mapping[str, UndoRecord]
-) -> None:
-    """Fail a rerun that would keep a call of which a part is undone. A new call would do the other part twice."""
+) -> int:
+    """Return the earlier life from which a rerun goes on, or 0. Fail it if an undoing has left too much for that."""
+    if not undoings:
+        return 0
+    lives: dict[int, Sequence[StepInfo]] = {}
+    for life in range(1, journal.earlier + 1):
+        command = StepList(execution_id=run.lease.execution_id, earlier=life, payloads=False)
+        lives[life] = (await run.reads.step.list(command)).steps
+    first = next((life for life, steps in lives.items() if find_undone(steps, undone, life)), 0)
+    lives[0] = journal.steps
     latest = [each for each in undoings if not _has_gone_on(run, journal, each)]
     for undoing in (each for each in latest if each.public_state is not PublicState.COMPLETED):
-        for undoer in await read_undoers(run.reads, undoing):
-            is_kept = not undoer.is_recorded(undone) and _keeps(journal, undoer)
-            if is_kept and await _has_undone_any(run.reads, undoer):
-                raise PermanentError(
-                    f"the call {undoer.call!r} is undone only in part, so its result does not hold. The undoing of the "
-                    "rest begins again. Rerun this run when that has succeeded, or from that call to leave the rest",
-                    category="not_undone",
-                )
+        left = [each for each in await read_undoers(run.reads, undoing) if not each.is_recorded(undone)]
+        for undoer in left:
+            if _keeps(journal, undoer) and await _has_undone_any(run.reads, undoer):
+                raise _undone_in_part(undoer.call)
+        for life, steps in lives.items():
+            _check_whole_names(steps, undone, life)
+            if first and not 0 < life <= first and undoing is undoings[-1]:
+                _check_may_drop(steps, undone, life, {each.call for each in left})
     name = next((each.removesuffix(NOT_KEPT) for each in undone if each.endswith(NOT_KEPT)), None)
     if latest and name is not None:
         TaskLog(run).warning(
             f"the call {name!r} was undone and is not made again: the run has begun anew since, and has not kept the "
             "steps of that time"
         )
+    return first
 
 
-async def check_may_go_back(
-    run: Attempt, lives: Sequence[int], undoing: ExecutionInfo, undone: Mapping[str, UndoRecord]
+def _undone_in_part(name: str) -> PermanentError:
+    """The result of such a step or call does not hold, and to repeat it would do the other part twice."""
+    return PermanentError(
+        f"{name!r} is undone only in part, so its result does not hold. The undoing of the rest begins again. Rerun "
+        "this run when that has succeeded, or from that step or call to leave the rest",
+        category="not_undone",
+    )
+
+
+def _check_whole_names(steps: Sequence[StepInfo], undone: Mapping[str, UndoRecord], life: int) -> None:
+    """Fail if only some of the functions of one name have run, for a step or for the calls of a loop.
+
+    The undoing numbers them in its own order, so a record does not say which call of a loop is undone.
+    """
+    results = {undone_name(step.name.removesuffix(name_came("")), life): step for step in steps}
+    begun = {
+        each.among.name: each.among.functions
+        for each in undone.values()
+        if each.among and each.among.name in results and each.covers(results[each.among.name])
+    }
+    for name, count in begun.items():
+        records = (undone.get(with_number(name, number + 1)) for number in range(count))
+        if not all(each is not None and each.covers(results[name]) for each in records):
+            raise _undone_in_part(name)
+
+
+def _check_may_drop(
+    steps: Sequence[StepInfo], undone: Mapping[str, UndoRecord], life: int, calls: Container[str]
 ) -> None:
-    """Fail a rerun that would drop these lives of its run, 0 for the last, with a deed that its undoing has left."""
-    if undoing.public_state is PublicState.COMPLETED:
-        return
-    left: list[str] = []
-    calls = {each.call for each in await read_undoers(run.reads, undoing) if not each.is_recorded(undone)}
-    for life in lives:
-        command = StepList(execution_id=run.lease.execution_id, earlier=life, payloads=False)
-        steps = (await run.reads.step.list(command)).steps
-        done = set(find_undone(steps, undone, life))
-        for name in (step.name for step in steps if step.name not in done):
-            if name.startswith(TO_UNDO):
-                left.append(undone_by(name)[1])
-            elif undone_name(name.removesuffix(name_came("")), life) in calls:
-                left.append(name)
-    if left:
-        raise PermanentError(
-            f"{left[0]!r} is not undone, and the rerun would do it again: it goes back to before the run began anew. "
-            "The undoing begins again. Rerun this run when that has succeeded",
-            category="not_undone",
-        )
+    """Fail if a life that the rerun drops has a registration that is not undone, or one of these calls."""
+    done = set(find_undone(steps, undone, life))
+    for name in (step.name for step in steps if step.name not in done):
+        is_own = name.startswith(TO_UNDO)
+        if is_own or undone_name(name.removesuffix(name_came("")), life) in calls:
+            raise PermanentError(
+                f"{undone_by(name)[1] if is_own else name!r} is not undone, and the rerun would do it again: it goes "
+                "back to before the run began anew. The undoing begins again. Rerun this run when that has succeeded",
+                category="not_undone",
+            )
 
 
 def _has_gone_on(run: Attempt, journal: Journal, undoing: ExecutionInfo) -> bool:
