@@ -371,6 +371,22 @@ async def test_a_rerun_keeps_no_name_with_only_some_of_its_functions_done(
     assert happened[1:] == [f"book {each}" for each in PARTS]
 
 
+@pytest.fixture
+def all_outside(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FLOWFABRIC_PAYLOADS", str(tmp_path))
+    monkeypatch.setenv("FLOWFABRIC_PAYLOADS_FROM", "8")
+
+
+async def test_the_records_of_an_undoing_may_be_outside_of_the_store(all_outside: None, ff: Lab) -> None:
+    run = ff.client.run((await ff.submit(tour, "loop")).id)
+    broken.add("flight")
+    await run.cancel()
+    await ff.advance(seconds=1)
+    await run.rerun()
+    await ff.advance(seconds=1)
+    assert (await run.describe()).failure.category == "not_undone"
+
+
 @pytest.mark.parametrize("way", ["one step", "inside", "loop", "before each call"])
 async def test_a_rerun_from_such_a_name_does_all_of_it_anew(ff: Lab, way: str) -> None:
     run = ff.client.run((await ff.submit(tour, way)).id)

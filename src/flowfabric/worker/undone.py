@@ -18,6 +18,7 @@ from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.relations import FLOW_LANE, called_by
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.step import KEY, TO_UNDO, Journal, StepInfo, StepList, short_name
+from flowfabric.payloads.reading import read_steps
 from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.call_names import with_number
 from flowfabric.worker.errors import PermanentError
@@ -63,11 +64,12 @@ class UndoRecord(msgspec.Struct, frozen=True):
         return step.finished_at_ms <= self.at_ms and step.attempt_index <= self.attempt_index
 
 
-async def read_undone(stores: Stores, undoings: Sequence[ExecutionInfo]) -> dict[str, UndoRecord]:
+async def read_undone(run: Attempt, undoings: Sequence[ExecutionInfo]) -> dict[str, UndoRecord]:
     """Return the steps and calls that these undoings of a run have undone, by their names."""
     undone = dict[str, UndoRecord]()
     for undoing in undoings:
-        journal = await stores.step.list(StepList(execution_id=undoing.execution_id))
+        journal = await run.reads.step.list(StepList(execution_id=undoing.execution_id))
+        journal = await run.held.persist(read_steps, journal)
         failed = failed_names(journal.steps)
         for step in (each for each in journal.steps if each.outcome == "done"):
             name, found = tried_name(step.name, failed), _decode_undo(step, undoing.execution_id)
