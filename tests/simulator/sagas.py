@@ -13,10 +13,12 @@ import random
 import re
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 from itertools import pairwise
 from typing import Any
 
 from flowfabric import App, Client, Context, PermanentError, StepFailed
+from flowfabric.contract import limits
 from flowfabric.contract.relations import UNDOES_TAG
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.step import UNDOER
@@ -35,8 +37,12 @@ OPTIONS: dict[str, dict[str, Any]] = {
     LOOPED: {},
 }
 KINDS = [kind for kind in OPTIONS if kind != LOOPED]
-CALLS = ("call", "call", "caught", "own", "map", "outcomes", "workflow", "race", "submit")
+CALLS = ("call", "call", "call", "caught", "map", "outcomes", "workflow", "race", "submit")
 BOOKINGS = ("book", "book", "keyed", "keyed", "local", "inner", "retried", "pair")
+IN_TURN = ("anew", "anew", "loop", "unique")
+"""Hops that are never in a branch."""
+IN_VAIN = ("first", "fallback", "limited", "cleanup")
+OF_TWO = ("both", "group", *IN_VAIN)
 MOVES = (
     *("cancel", "rerun", "rerun") * 3,
     "rerun_undoing",
@@ -51,9 +57,7 @@ Hop = dict[str, Any]
 
 
 def draw_plan(chance: random.Random, place: str, depth: int = 0) -> list[Hop]:
-    hops = chance.choices(
-        [*_hops(depth), "anew", "both", "both", "first", "fallback", "loop"], k=chance.randint(1, 3)
-    )
+    hops = chance.choices([*_hops(depth), *IN_TURN, *OF_TWO, "both"], k=chance.randint(1, 3))
     return [_draw_hop(chance, do, f"{place}.{number}", depth) for number, do in enumerate(hops)]
 
 
@@ -63,22 +67,23 @@ def _hops(depth: int) -> list[str]:
 
 def _draw_hop(chance: random.Random, do: str, place: str, depth: int) -> Hop:
     """Return a hop. Its name is its place in the whole saga, and has an `r` where its work may be in vain."""
-    hop = {"do": do, "name": place}
-    if do in ("both", "first", "fallback"):
-        place += "r" * (do != "both")
-        return hop | {
-            "hops": [_draw_hop(chance, chance.choice(_hops(depth)), place + n, depth) for n in "ab"]
-        }
+    hop = {"do": do, "name": place} | ({"long": True} if chance.random() < 0.1 else {})
+    if do in OF_TWO:
+        place += "r" * (do in IN_VAIN)
+        ways = BOOKINGS if do == "limited" else _hops(depth)
+        return hop | {"hops": [_draw_hop(chance, chance.choice(ways), place + n, depth) for n in "ab"]}
     if do in ("loop", "pair"):
         return hop | {"hops": [_draw_hop(chance, "book", place + n, depth) for n in "pq"]}
     if do in CALLS:
         plans = [draw_plan(chance, place + "r" * (do == "race") + n, depth + 1) for n in "xy"]
-        if do == "own" and re.search('"(race|first|fallback)"', json.dumps(plans)):
-            hop["do"] = "call"  # a caller cannot release the bookings of losers
+        # A caller cannot release the bookings of losers.
+        is_own = do in ("call", "map", "workflow") and chance.random() < 0.3
+        is_own &= not re.search(f'"(race|{"|".join(IN_VAIN)})"', json.dumps(plans))
         return hop | {
             "plans": plans,
             "kind": chance.choice([*KINDS, "saga", "saga"]),
-            "numbered": do not in ("own", "submit") and chance.random() < 0.6,
+            "own": is_own,
+            "numbered": not is_own and do != "submit" and chance.random() < 0.6,
         }
     return hop | {"seconds": chance.choice([0, 0, 1]), "refusals": chance.choice([0, 0, 0, 1, 2])}
 
@@ -166,7 +171,7 @@ def add_tasks(app: App, version: int) -> None:
             if hop["do"] == "anew":
                 History.current.note("relays_anew", ctx.execution_id)
                 await ctx.begin_anew(plan=plan[number + 1 :], held=held)
-            held += (*await _hop(app, ctx, hop | {"version": version}),)
+            held += (*await _hop(app, ctx, _named(hop, f"s{number}", version)),)
         return [*held]
 
     for kind, options in OPTIONS.items():
@@ -175,7 +180,10 @@ def add_tasks(app: App, version: int) -> None:
 
 async def _hop(app: App, ctx: Context, hop: Hop) -> list[str]:
     """Return the bookings that a hop adds."""
-    name, run = hop["name"], ctx.execution_id
+    name, run = hop["step"], ctx.execution_id
+    a, b = (
+        [partial(_hop, app, ctx, _below(hop, n)) for n in range(2)] if hop["do"] in OF_TWO else (None, None)
+    )
     match hop["do"]:
         case "sleep":
             await ctx.sleep(name, 1 + 3 * hop["refusals"])
@@ -183,17 +191,32 @@ async def _hop(app: App, ctx: Context, hop: Hop) -> list[str]:
         case "fail":
             return await ctx.step(name, _fail_once, run, hop) or []
         case "both":
-            first, second = await asyncio.gather(*(_hop(app, ctx, _below(hop, each)) for each in hop["hops"]))
+            first, second = await asyncio.gather(a(), b())
             return first + second
+        case "group":
+            async with asyncio.TaskGroup() as group:
+                branches = group.create_task(a()), group.create_task(b())
+            return [booking for each in branches for booking in each.result()]
         case "first":
-            a, b = (_hop(app, ctx, _below(hop, each)) for each in hop["hops"])
-            return (await ctx.first(name, a=a, b=b))[1]
+            return (await ctx.first(hop["short"], a=a(), b=b()))[1]
         case "fallback":
             with contextlib.suppress(StepFailed):
-                return await _hop(app, ctx, _below(hop, hop["hops"][0]))
-            return await _hop(app, ctx, _below(hop, hop["hops"][1]))
+                return await a()
+            return await b()
+        case "limited":
+            with contextlib.suppress(TimeoutError):
+                return await asyncio.wait_for(a(), 0.5)
+            return await b()
+        case "cleanup":
+            try:
+                return await a()
+            except StepFailed:
+                await b()
+                raise
         case "inner":
-            return await ctx.step(name, _book, ctx, hop | {"name": f"{name}i"})
+            return await ctx.step(name, _book, ctx, hop | {"step": f"{name}i"})
+        case "unique":
+            return await _book(ctx, hop | {"step": ctx.unique_name("booking"), "version": 1})
         case "pair":
             bookings = await ctx.step(name, _book_all, run, hop["hops"])
             for each, booking in zip(hop["hops"], bookings, strict=True):
@@ -208,17 +231,28 @@ async def _hop(app: App, ctx: Context, hop: Hop) -> list[str]:
         case "keyed":
             own, former = _names(hop)
             key = await ctx.step_key(own, **former)
-            await ctx.undo(own, release, [f"{run} {name} {key}"], hop["refusals"], **former)
+            await ctx.undo(own, release, [f"{run} {hop['name']} {key}"], hop["refusals"], **former)
             return [await ctx.step(own, book, run, hop, key, **former)]
-    return await (_call(app, ctx, hop) if hop["do"] in CALLS else _book(ctx, hop))
+    if "plans" not in hop:
+        return await _book(ctx, hop)
+    bookings = await _call(app, ctx, hop)
+    if hop.get("own"):
+        await ctx.undo("map:" * (hop["do"] == "map") + hop["short"], release, bookings)
+    return bookings
 
 
-def _below(hop: Hop, inner: Hop) -> Hop:
-    return inner | {"version": hop["version"]}
+def _named(hop: Hop, short: str, version: int) -> Hop:
+    """Add the name of its step, which other lives and tasks have too. A long one is nearly the longest possible."""
+    step = short.ljust(limits.WAITPOINT_KEY_BYTES_MAX - 16, "_") if hop.get("long") else short
+    return hop | {"short": short, "step": step, "version": version}
+
+
+def _below(hop: Hop, number: int) -> Hop:
+    return _named(hop["hops"][number], hop["short"] + "ab"[number], hop["version"])
 
 
 def _names(hop: Hop) -> tuple[str, dict[str, str]]:
-    return (hop["name"], {}) if hop["version"] == 1 else (f"{hop['name']}-new", {"formerly": hop["name"]})
+    return (hop["step"], {}) if hop["version"] == 1 else (f"{hop['step']}-new", {"formerly": hop["step"]})
 
 
 async def _book(ctx: Context, hop: Hop) -> list[str]:
@@ -245,7 +279,7 @@ async def _register(ctx: Context, name: str, booking: str, *how: Any, **former: 
 async def _call(app: App, ctx: Context, hop: Hop) -> list[str]:
     task, plans, name = app.tasks[hop["kind"]], hop["plans"], "workflow"
     if not hop.get("numbered"):
-        task, name = task.using(name=hop["name"]), hop["name"]
+        task, name = task.using(name=hop["short"]), hop["short"]
     match hop["do"]:
         case "map" | "outcomes":
             found = await ctx.map(task, plans, return_exceptions=hop["do"] == "outcomes")
@@ -268,10 +302,7 @@ async def _call(app: App, ctx: Context, hop: Hop) -> list[str]:
             with contextlib.suppress(StepFailed):
                 return await ctx.call(task, plans[0])
             return []
-    bookings = await ctx.call(task, plans[0])
-    if hop["do"] == "own":
-        await ctx.undo(hop["name"], release, bookings)
-    return bookings
+    return await ctx.call(task, plans[0])
 
 
 def _sagas(outcome: Any, history: History) -> Iterator[tuple[Any, set[str]]]:
