@@ -37,7 +37,7 @@ from flowfabric.contract.versions import VersionRetire
 from flowfabric.payloads.settings import with_codec
 from flowfabric.worker.history import read_history
 from flowfabric.worker.members import read_members
-from tests.simulator import relays, reviewing, sagas, scripted, tasks
+from tests.simulator import chats, relays, reviewing, sagas, scripted, tasks
 from tests.simulator.cluster import Cluster
 from tests.simulator.history import History
 from tests.simulator.loop import Loop, Process, now, pause
@@ -212,7 +212,9 @@ class Clients:
             task = app.tasks["saga"].using(idempotency_key=key)
             await self._send(event, lambda client: client.submit(task, event["plan"]))
         if found := await self._runs[key]:
-            await sagas.operate(*found, event["moves"])
+            await asyncio.gather(
+                sagas.operate(*found, event["moves"]), chats.send(found[1], event.get("mail", []))
+            )
 
     async def _submit_script(self, event: dict[str, Any]) -> None:
         client = self.of["default"]

@@ -23,6 +23,7 @@ from flowfabric.contract.relations import UNDOES_TAG
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.step import UNDOER
 from flowfabric.worker.members import read_members
+from tests.simulator import chats
 from tests.simulator.history import History
 from tests.simulator.loop import pause
 from tests.simulator.persisting import try_once
@@ -190,6 +191,8 @@ async def _hop(app: App, ctx: Context, hop: Hop) -> list[str]:
             return []
         case "fail":
             return await ctx.step(name, _fail_once, run, hop) or []
+        case chats.MAIL:
+            return await chats.take(ctx, hop, partial(_book, ctx, _below(hop, 0)))
         case "both":
             first, second = await asyncio.gather(a(), b())
             return first + second
@@ -334,9 +337,10 @@ def _held_by(top: Any) -> list[str]:
 
 
 def check_results(outcome: Any, history: History) -> None:
-    """The result of a saga names no booking that was released."""
+    """The result of a saga names no booking that was released, and has its messages."""
     released = {note.booking for note in history.notes["released"]}
     for top, _ in _sagas(outcome, history):
+        chats.check(top.info.execution_id, _held_by(top), history)
         if gone := released.intersection(_held_by(top)):
             history.violate("a result has a released booking", sorted(gone), top.info.execution_id)
 

@@ -11,7 +11,7 @@ import json
 import random
 from collections.abc import Iterable
 
-from tests.simulator import meetings, sagas
+from tests.simulator import chats, meetings, sagas
 from tests.simulator.bounds import SMALL
 from tests.simulator.clients import ON_NAMESPACES, ON_RUNS
 from tests.simulator.drawer import ITEMS, JOINS, SECONDS, Drawer, Event, draw_operation
@@ -115,7 +115,8 @@ def _sagas(seed: str) -> list[Event]:
             {"do": "sleep", "name": "last", "refusals": chance.randrange(4)},
         ]
         saga = {"act": "submit_saga", "id": run, "namespace": "default", "plan": plan}
-        events.append(saga | {"moves": sagas.draw_moves(chance)} | drawer.maybe(0.25, in_workflow=[1]))
+        saga |= drawer.maybe(0.25, in_workflow=[1]) or {"mail": chats.add_mail(chance, plan, run)}
+        events.append(saga | {"moves": sagas.draw_moves(chance)})
         events += [
             {
                 "act": "operate",

@@ -235,12 +235,6 @@ class Simulation:
         blocked = {command.execution_id for command in self.history.requested("execution.block")}
         for run in (info.execution_id for info in live if info.execution_id in blocked):
             await try_once(client.stores.execution.unblock(ExecutionUnblock(execution_id=run)))
-        for info in live if self.history.had("failover") else ():
-            is_stuck = info.public_state is PublicState.SUSPENDED and self._is_quiet()
-            if is_stuck and info.current_attempt_index:  # the rerun of its call may be lost
-                await try_once(
-                    client.stores.suspension.resume(SuspensionResume(execution_id=info.execution_id))
-                )
         page = await self.cluster.backend.suspension.list(SuspensionList(limit=limits.SUSPENSION_PAGE_MAX))
         for waiting in page.suspensions:
             if waiting.kind == scripted.KIND and self._needs_operator(waiting):
@@ -260,6 +254,12 @@ class Simulation:
                 for name in ("xenia", "yann"):
                     if await try_once(run.approve(key, by=name)) is None:
                         await try_once(run.signal(key, "the end"))
+        for info in live if self.history.had("failover") else ():
+            is_stuck = info.public_state is PublicState.SUSPENDED and self._is_quiet()
+            if is_stuck and info.current_attempt_index:  # the rerun of its call may be lost
+                await try_once(
+                    client.stores.suspension.resume(SuspensionResume(execution_id=info.execution_id))
+                )
 
     def _needs_operator(self, waiting: Any) -> bool:
         """Whether a script's wait has escalated, or had no other end from its beginning."""

@@ -109,6 +109,8 @@ async def test_a_rerun_that_goes_back_uses_up_no_later_message(ff, how: str) -> 
     assert not (await ff.backend.maintenance.fsck()).findings
     await ff.advance(minutes=1)
     assert happened == ["first", "refund", "second"]
+    lines = [str(each) async for each in ff.client.run(run.id).log(follow=False)]
+    assert sum("that it has taken since are gone" in each for each in lines) == 1
 
 
 async def test_a_rerun_that_goes_back_is_undone_before_it_reaches_its_stored_steps(ff) -> None:

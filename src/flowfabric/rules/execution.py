@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from flowfabric.contract import ids, limits
+from flowfabric.contract import limits
 from flowfabric.contract.attempt import Failure
 from flowfabric.contract.creating import clamp_priority, lane_of, place
 from flowfabric.contract.errors import (
@@ -189,11 +189,8 @@ def replay(loaded: Loaded, command: ExecutionReplay, now_ms: int) -> Decision[Ex
     )
     if command.from_step:
         found = keep_before(loaded, command.from_step)
-        if found is None:
-            name = ids.clip(command.from_step)
-            return fencing.refuse(
-                InvalidInput(f"the run has no finished step and no wait named {name!r}", field="from_step")
-            )
+        if isinstance(found, InvalidInput):
+            return fencing.refuse(found)
         drop, put = found
         again = replace(again, drop=drop, put=put)
     return replace(again, reply=reply)
