@@ -16,9 +16,9 @@ from tests.simulator.history import History
 from tests.simulator.loop import now, pause
 from tests.simulator.persisting import try_once
 
-INBOX = "inbox"
+INBOX, NOISE = "inbox", "noise"
 MAIL = "mail"
-WAYS = ("get", "get", "poll", "first", "beside")
+WAYS = ("get", "get", "poll", "first", "either", "either", "busy", "beside")
 
 
 def add_mail(chance: random.Random, plan: list[Any], run: str) -> list[float]:
@@ -35,6 +35,8 @@ async def send(run: Any, pauses: list[float]) -> None:
     for number, seconds in enumerate(pauses):
         await pause(seconds)
         began = now()
+        if number % 3 != 1:
+            await try_once(run.signal(NOISE, NOISE))
         if await try_once(run.signal(INBOX, number, idempotency_key=f"{number}")):
             History.current.note("mailed", run.id, number=number, began=began)
 
@@ -43,15 +45,22 @@ async def take(ctx: Context, hop: Any, book: Callable[[], Awaitable[list[str]]])
     """Return the next message as an entry of the result, with the bookings beside it."""
     inbox, bookings = ctx.inbox(INBOX), []
     for number in itertools.count():
+        name = f"{hop['short']}.{number}"
         with contextlib.suppress(SignalTimeout):
             match hop["way"]:
                 case "first":
-                    _, message = await ctx.first(f"{hop['short']}.{number}", mail=inbox.get(), late="3s")
+                    _, message = await ctx.first(name, mail=inbox.get(), late="3s")
+                case "either":
+                    _, message = await ctx.first(name, noise=ctx.inbox(NOISE).get(), mail=inbox.get())
+                case "busy" if number < 4:
+                    _, message = await ctx.first(
+                        name, work=ctx.step(f"{name} work", pause, 0.5), mail=inbox.get()
+                    )
                 case "beside":
                     message, bookings = await asyncio.gather(inbox.get(), book())
                 case way:
                     message = await inbox.get(timeout="3s" if way == "poll" else None)
-            if message is not None:
+            if message is not None and message.value != NOISE:
                 break
     # The simulator's own answers come last.
     return [f"{MAIL} {message.value if isinstance(message.value, int) else math.inf}", *bookings]

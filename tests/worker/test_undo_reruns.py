@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Any
 
 import pytest
@@ -397,3 +398,26 @@ async def test_a_rerun_from_such_a_name_does_all_of_it_anew(ff: Lab, way: str) -
     await run.rerun(from_step="booker")
     await ff.advance(seconds=1)
     assert happened == [f"book {each}" for each in PARTS]
+
+
+@app.task
+async def ordered(ctx: Context) -> None:
+    await ctx.step("before", book, "nothing")
+    await both(ctx, "parts")
+    await ctx.wait_for_signal("delivered")
+    await both(ctx, "fitter")
+    await ctx.wait_for_signal("confirmed")
+
+
+async def test_a_rerun_names_the_answers_that_it_keeps_behind_an_undone_step(ff: Lab) -> None:
+    run = ff.client.run((await ff.submit(ordered)).id)
+    for operation in (
+        partial(run.signal, "delivered"),
+        run.cancel,
+        run.rerun,
+        partial(run.signal, "confirmed"),
+    ):
+        await operation()
+        await ff.advance(seconds=1)
+    (line,) = [str(each) async for each in run.log(follow=False) if "are kept" in str(each)]
+    assert "'parts' was undone" in line and "are kept: 'delivered'. If" in line

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Container, Mapping, Sequence
+from itertools import dropwhile
 from typing import Final, NamedTuple
 
 import msgspec
@@ -28,6 +29,7 @@ from flowfabric.worker.task_output import TaskLog
 
 NOT_KEPT: Final = " [earlier]"
 """Ends the name of a call from before its run began anew, if the steps of that time are not kept."""
+NAMED_MAX: Final = 5
 _NUMBERED_IN_LIFE: Final = re.compile(r"( \[\d+\])( \(\d+\))$")
 """The undoing numbers the functions of one name last: `pay [1] (2)` stands for the call `pay (2)` of the first life."""
 
@@ -103,6 +105,18 @@ def find_undone(steps: Sequence[StepInfo], undone: Mapping[str, UndoRecord], ear
         return any(each is not None and each.covers(step) for each in records)
 
     return [step.name for step in steps if is_undone(step)]
+
+
+def warn_of_kept(run: Attempt, steps: Sequence[StepInfo], again: Container[str]) -> None:
+    """Name the results that a rerun keeps behind a step that it repeats. Only the task's author knows if they hold."""
+    results = [step.name for step in steps if step.outcome == "done" and not step.is_note]
+    first, *later = [*dropwhile(lambda name: name not in again, results)] or [""]
+    if kept := [name for name in later if name not in again]:
+        names = ", ".join(map(repr, kept[:NAMED_MAX])) + ", ..." * (len(kept) > NAMED_MAX)
+        TaskLog(run).warning(
+            f"{first!r} was undone and is done again, but later results and answers are kept: {names}. If one of "
+            "them depends on it, rerun from that step"
+        )
 
 
 class Undoer(NamedTuple):
