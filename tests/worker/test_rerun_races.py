@@ -11,6 +11,7 @@ from flowfabric.contract.errors import ExecutionNotTerminal
 from flowfabric.contract.execution import ExecutionReplay
 from flowfabric.contract.flow import FlowListMembers
 from flowfabric.testing import Lab
+from flowfabric.worker.members import read_members
 
 app = App("races")
 broken: set[int] = set()
@@ -88,3 +89,35 @@ async def test_a_result_stays_while_its_user_is_undone(ff: Lab) -> None:
         await ff.backend.execution.replay(rerun)
     await ff.advance(hours=2)
     assert (await ff.backend.execution.replay(rerun)).replay_count == 1
+
+
+@app.task
+async def paying(ctx: Context, numbers: list[int]) -> None:
+    await ctx.step("charge", len, numbers)
+    await ctx.sleep("objections", "1h")
+    if -1 in broken:
+        raise PermanentError("broken")
+
+
+@pytest.mark.parametrize("is_rerun", [False, True])
+@pytest.mark.parametrize("through_a_join", [False, True])
+async def test_a_member_is_warned_of_steps_from_before_its_input(
+    ff: Lab, through_a_join: bool, is_rerun: bool
+) -> None:
+    flow = app.workflow("order")
+    flow.add(paying, flow.map(part, [1, 2]).result if through_a_join else [flow.add(part, 1).result])
+    broken.add(-1)
+    run = ff.client.run((await ff.submit(flow)).id)
+    await ff.advance(hours=3)
+    members = {
+        each.execution.kind: ff.client.run(each.execution.execution_id)
+        for each in await read_members(ff.backend, run.id)
+    }
+    broken.clear()
+    if is_rerun:
+        await members["part"].rerun()
+        await ff.advance(hours=2)
+    await run.rerun()
+    await ff.advance(hours=2)
+    lines = [each.text async for each in members["paying"].log(follow=False)]
+    assert sum("rerun it from the step 'charge'" in each for each in lines) == is_rerun

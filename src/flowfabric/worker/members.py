@@ -1,22 +1,26 @@
-"""Reading the runs below a run: its calls, the tasks of their workflows, and the tasks that it has submitted."""
+"""Reading the runs around a run: its calls, the tasks of their workflows, its submitted tasks and its dependencies."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Mapping, Sequence
+import asyncio
+from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
+from typing import Final
 
 from flowfabric.contract import limits
 from flowfabric.contract.backend import Stores
-from flowfabric.contract.execution import ExecutionDescribe
+from flowfabric.contract.execution import ExecutionDescribe, ExecutionReadContext, ExecutionReadInfo
 from flowfabric.contract.flow import FlowListMembers, MemberInfo
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.paging import pages
-from flowfabric.contract.relations import FLOW_LANE
+from flowfabric.contract.relations import FLOW_LANE, MERGED_TAG
 from flowfabric.contract.states import CancelSource, PublicState
 from flowfabric.contract.step import BEGUN_ANEW, StepInfo, find_outer_steps
 from flowfabric.contract.transient import suppress_refusal
 from flowfabric.payloads.reading import read_step
 from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.task_output import TaskLog
+
+AT_ONCE: Final = 64
 
 
 async def read_members(stores: Stores, execution_id: ExecutionId) -> list[MemberInfo]:
@@ -70,3 +74,24 @@ async def find_stopped_submits(
                 f"ctx.submit again. To have it done: flowfabric rerun {info.execution_id}"
             )
     return found
+
+
+async def warn_if_input_is_newer(run: Attempt, steps: Collection[StepInfo]) -> None:
+    """Warn the rerun of a member if its steps are older than a result in its input: that run was rerun since."""
+    results = [step for step in steps if step.outcome == "done" and not step.is_note]
+    if MERGED_TAG not in run.lease.tags or not results or run.lease.resumed:
+        return
+    own, stores = run.lease.execution_id, run.reads.execution
+    with suppress_refusal():  # reading the input fails in the same way
+        sources = (
+            await stores.read_context(ExecutionReadContext(execution_id=own, in_parts=True))
+        ).results_of or ()
+        for start in range(0, len(sources), AT_ONCE):
+            some = (ExecutionReadInfo(execution_id=each) for each in sources[start : start + AT_ONCE])
+            for source in await asyncio.gather(*map(stores.read_info, some)):
+                if (source.completed_at_ms or 0) > results[-1].finished_at_ms:
+                    TaskLog(run).warning(
+                        f"its input has a new result of {source.execution_id}, and its steps are from before. To do "
+                        f"them with the new input, rerun it from the step {results[0].name!r}"
+                    )
+                    return
