@@ -38,3 +38,25 @@ async def test_only_the_try_that_succeeded_counts(ff, failures) -> None:
     run = ff.client.run(submitted.id)
     *_, end = [frame async for frame in run.stream(follow=False)]
     assert [frame.value for frame in await run.kept_frames(end)] == [failures + 1]
+
+
+@app.task(retries=1, backoff="1s")
+async def talks(ctx: Context, life: int = 0) -> None:
+    await ctx.sleep("thinking", "1s")
+    await ctx.stream(f"question {life}")
+    await ctx.step(f"answer {life}", ctx.stream, f"answer {life}")
+    if life < 2:
+        await ctx.begin_anew(life=life + 1)
+    if not ctx.retry_count:
+        raise ConnectionError
+
+
+async def test_output_from_before_a_new_beginning_counts(ff) -> None:
+    """No later attempt writes it again, until the run has succeeded and is rerun."""
+    run = ff.client.run((await ff.submit(talks)).id)
+    for rerun in (run.rerun, run.state):
+        await ff.advance(minutes=1)
+        *_, last = [frame async for frame in run.stream(follow=False)]
+        kept = [frame.value for frame in await run.kept_frames(last) if frame.frame_type == "event"]
+        assert kept == ["question 0", "answer 0", "question 1", "answer 1", "answer 2"]
+        await rerun()

@@ -322,9 +322,7 @@ def check_shown_output(outcome: Outcome, history: History) -> None:
     by_operator = {each.execution_id for each in history.requested("execution.complete") if not each.fence}
     anew = {note.run for note in history.notes["start"] if note.life}
     for run_id, run in outcome.runs.items():
-        is_whole = (
-            run.state == "completed" and run.info.kind != "trimmed" and run_id not in by_operator | anew
-        )
+        is_whole = run.state == "completed" and run.info.kind != "trimmed" and run_id not in by_operator
         if is_whole and run.is_of_task and run.frames and outcome.is_one_story(run_id):
             # A step that a time limit has cut off, or that a further try of its outer step repeats, is the same try.
             own = [note for note in history.notes["streamed"] if note.run == run_id and not note.may_repeat]
@@ -336,7 +334,7 @@ def check_shown_output(outcome: Outcome, history: History) -> None:
             }
             wanted = {tuple(note.value) for note in own if note.value[0] in got}
             shown = Counter(tuple(each.value) for each in run.shown if tuple(each.value) in wanted)
-            if twice := [value for value, count in shown.items() if count > 1]:
+            if run_id not in anew and (twice := [value for value, count in shown.items() if count > 1]):
                 history.violate("a page shows output twice", twice, run_id)
             if (lost := sorted(wanted - shown.keys())) and not _has_new_code(history, run_id):
                 history.violate("a page lacks output", lost, run_id)
