@@ -53,6 +53,14 @@ async def test_bounds(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     await world.refused(JournalFull, world.step.store(lease, steps=(step("c", '"123456789"'),)))
 
 
+async def test_a_copy_counts_once_after_the_store_has_lost_a_step(world: World) -> None:
+    """The first copy would bring the journal to the count that the second one names."""
+    lease = await world.leased()
+    for _ in range(3):
+        assert (await world.step.store(lease, steps=(step("b"),), after=1)).steps == 2
+    assert not (await world.backend.maintenance.fsck()).findings
+
+
 async def test_a_delayed_copy_neither_revives_a_failure_nor_forgets_a_new_step(world: World) -> None:
     """A step that ends after the last failure is kept all the same."""
     lease, failure = await world.leased(policy=retrying(delay_ms=0)), StepDone(name="a", outcome="failed")
