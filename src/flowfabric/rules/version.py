@@ -70,12 +70,13 @@ def takes_runs(worker: WorkerInfo) -> bool:
 def is_recovering(workers: Sequence[WorkerInfo], claimer: str, now_ms: int) -> bool:
     """Say whether the store may just have had an outage: no worker has been alive for long, and the claimer is known.
 
-    A lapsed heartbeat proves nothing then.
+    A lapsed heartbeat proves nothing then. A worker with a longer `liveness_ttl` than the claimer's does not count: it
+    outlasts outages in which others lapse.
     """
-    is_known = any(version_of(worker.worker_instance) == claimer for worker in workers)
-    return is_known and all(
-        now_ms - worker.registered_at_ms < RECOVERY_MS for worker in workers if worker.alive
-    )
+    own_ms = [each.liveness_ttl_ms for each in workers if version_of(each.worker_instance) == claimer]
+    longest_ms = max(own_ms, default=0)
+    alive = (each for each in workers if each.alive and each.liveness_ttl_ms <= longest_ms)
+    return bool(own_ms) and all(now_ms - each.registered_at_ms < RECOVERY_MS for each in alive)
 
 
 def sole_tasks(fleet: Fleet, version: str) -> tuple[str, ...]:

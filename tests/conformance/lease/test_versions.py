@@ -280,8 +280,12 @@ async def test_turning_back_is_repeated_after_a_lost_call(
     assert [await claimed(local, version) for version in "21"] == [[], [run]]
 
 
-async def test_an_outage_of_the_store_ends_no_version(world: World) -> None:
-    """When all heartbeats have lapsed, the other version has a moment to come back."""
+@pytest.mark.parametrize("has_patient_worker", [False, True])
+async def test_an_outage_of_the_store_ends_no_version(world: World, has_patient_worker: bool) -> None:
+    """When the heartbeats have lapsed, the other version has a moment to come back."""
+    if has_patient_worker:
+        names = {"worker_id": "other", "worker_instance": "other", "lanes": ("other",)}
+        await world.worker.register(**names, liveness_ttl_ms=2 * LIVENESS_MS)
     await start(world, "1", "2")
     run = await begun(world, "1")
     await world.advance(LIVENESS_MS + 1)
