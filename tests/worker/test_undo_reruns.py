@@ -304,6 +304,45 @@ async def test_a_rerun_from_a_partly_undone_call_makes_it_anew(ff: Lab) -> None:
     assert sorted(happened) == booked and await run.state() is PublicState.COMPLETED
 
 
+@app.task
+async def surveyed(ctx: Context, way: str) -> None:
+    flow = app.workflow("survey")
+    last = flow.after(flow.add(quote)).add(offer, "bus")
+    offers = await (ctx.map(offer, ["ship", "bus"]) if way == "map" else ctx.call(last))
+    await ctx.undo("offers", lambda: happened.append(f"release {offers}"))
+    await ctx.wait_for_signal("confirmed")
+
+
+@app.task
+async def offer(what: str) -> dict[str, Any]:
+    if what in broken:
+        raise PermanentError("no offer")
+    return {what: 1}
+
+
+@pytest.mark.parametrize("way", ["map", "workflow"])
+async def test_an_undoing_takes_no_outcomes_for_a_result_that_a_rerun_has_lost(
+    ff: Lab, monkeypatch: pytest.MonkeyPatch, way: str
+) -> None:
+    """Only a `map` that takes failures has outcomes. Others have no result once a member has failed."""
+    monkeypatch.setattr(calls, "KEPT_BYTES_MAX", 0)
+    run = ff.client.run((await ff.submit(surveyed, way)).id)
+    await ff.advance(minutes=2)
+    (flow,) = await read_members(ff.backend, run.id)
+    *_, member = (
+        each.execution
+        for each in await read_members(ff.backend, flow.execution.execution_id)
+        if not each.is_flow
+    )
+    broken.add("bus")
+    await ff.client.run(member.execution_id).rerun()
+    await ff.advance(seconds=1)
+    await run.cancel()
+    await ff.advance(seconds=1)
+    message = (await run.describe()).undoing.failure.message
+    assert not happened and "needs that call completed" in message and "ValidationError" not in message
+
+
 PARTS = ["flight", "hotel", "car"]
 
 
