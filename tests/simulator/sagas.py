@@ -39,7 +39,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
 }
 KINDS = [kind for kind in OPTIONS if kind != LOOPED]
 CALLS = ("call", "call", "call", "caught", "map", "outcomes", "workflow", "race", "submit")
-BOOKINGS = ("book", "book", "keyed", "keyed", "local", "inner", "retried", "pair")
+BOOKINGS = ("book", "book", "keyed", "keyed", "local", "inner", "retried", "pair", "bundle")
 IN_TURN = ("anew", "anew", "loop", "unique")
 """Hops that are never in a branch."""
 IN_VAIN = ("first", "fallback", "limited", "cleanup")
@@ -73,7 +73,7 @@ def _draw_hop(chance: random.Random, do: str, place: str, depth: int) -> Hop:
         place += "r" * (do in IN_VAIN)
         ways = BOOKINGS if do == "limited" else _hops(depth)
         return hop | {"hops": [_draw_hop(chance, chance.choice(ways), place + n, depth) for n in "ab"]}
-    if do in ("loop", "pair"):
+    if do in ("loop", "pair", "bundle"):
         return hop | {"hops": [_draw_hop(chance, "book", place + n, depth) for n in "pq"]}
     if do in CALLS:
         plans = [draw_plan(chance, place + "r" * (do == "race") + n, depth + 1) for n in "xy"]
@@ -225,6 +225,10 @@ async def _hop(app: App, ctx: Context, hop: Hop) -> list[str]:
             for each, booking in zip(hop["hops"], bookings, strict=True):
                 await _register(ctx, name, booking, release, [booking], each["refusals"])
             return bookings
+        case "bundle":
+            bookings = await ctx.step(name, _book_in_steps, ctx, hop)
+            await _register(ctx, name, bookings[0], release, bookings)
+            return bookings
         case "loop":
             bookings = []
             for each in hop["hops"]:
@@ -271,6 +275,11 @@ async def _book(ctx: Context, hop: Hop) -> list[str]:
 
 async def _book_all(run: str, hops: list[Hop]) -> list[str]:
     return [await book(run, hop) for hop in hops]
+
+
+async def _book_in_steps(ctx: Context, hop: Hop) -> list[str]:
+    parts = (_below(hop, number) for number in range(2))
+    return [await ctx.step(each["step"], book, ctx.execution_id, each) for each in parts]
 
 
 async def _register(ctx: Context, name: str, booking: str, *how: Any, **former: str) -> None:

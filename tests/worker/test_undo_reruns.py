@@ -343,6 +343,49 @@ async def test_an_undoing_takes_no_outcomes_for_a_result_that_a_rerun_has_lost(
     assert not happened and "needs that call completed" in message and "ValidationError" not in message
 
 
+@app.task
+async def bundled(ctx: Context, tries: int, begins_anew: bool) -> None:
+    """One function releases all that the steps inside of a step have booked."""
+
+    async def hotel() -> None:
+        await ctx.step("hotel", book, await ctx.step_key("hotel"))
+
+    async def bundle() -> None:
+        await ctx.step("flight", book, "flight")
+        await ctx.using(retries=1, backoff="1s").step("stay", hotel)
+        counted.append(None)
+        if len(counted) < tries:
+            raise ConnectionError
+
+    if tries:
+        await ctx.using(retries=1, backoff="1s").step("bundle", bundle)
+        await ctx.undo("bundle", release, "bundle")
+    if begins_anew:
+        await ctx.begin_anew(tries=0, begins_anew=False)
+    await ctx.wait_for_signal("confirmed")
+
+
+counted: list[None] = []
+
+
+@pytest.mark.parametrize("begins_anew", [False, True])
+@pytest.mark.parametrize("tries", [1, 2])
+async def test_a_rerun_repeats_the_steps_inside_of_an_undone_one(
+    ff: Lab, tries: int, begins_anew: bool
+) -> None:
+    counted.clear()
+    run = ff.client.run((await ff.submit(bundled, tries, begins_anew)).id)
+    await ff.advance(seconds=5)
+    first = [*happened]
+    await run.cancel()
+    await ff.advance(seconds=1)
+    assert undone() == ["release bundle"]
+    await run.rerun()
+    await ff.advance(seconds=5)
+    assert len(happened) == 2 and happened[0] == first[0] == "book flight"
+    assert happened[1] != first[1], "it has a new key"
+
+
 PARTS = ["flight", "hotel", "car"]
 
 

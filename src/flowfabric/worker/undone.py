@@ -18,7 +18,7 @@ from flowfabric.contract.execution import ExecutionInfo
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.relations import FLOW_LANE, called_by
 from flowfabric.contract.states import PublicState
-from flowfabric.contract.step import KEY, TO_UNDO, Journal, StepInfo, StepList, short_name
+from flowfabric.contract.step import KEY, TO_UNDO, Journal, StepInfo, StepList, find_outer_step, short_name
 from flowfabric.payloads.reading import read_steps
 from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.call_names import with_number
@@ -95,16 +95,25 @@ def _decode_undo(step: StepInfo, undoing_id: ExecutionId) -> UndoRecord:
 
 
 def find_undone(steps: Sequence[StepInfo], undone: Mapping[str, UndoRecord], earlier: int = 0) -> list[str]:
-    """Name the steps that were undone, with their tries, keys and registrations."""
-    failed = failed_names(steps)
+    """Name the steps that were undone, with their tries, keys and registrations.
+
+    A step without a registration of its own is undone with the step around it.
+    """
+    failed, by_name = failed_names(steps), {step.name: step for step in steps}
+    registered = {undone_by(name)[1] for name in by_name if name.startswith(TO_UNDO)}
 
     def is_undone(step: StepInfo) -> bool:
         name = undone_by(step.name)[1] if step.name.startswith(TO_UNDO) else step.name.removeprefix(KEY)
-        names = (name, tried_name(name, failed), name.removesuffix(name_came("") if step.is_note else ""))
+        inner = tried_name(name, failed)
+        names = [name, inner, name.removesuffix(name_came("") if step.is_note else "")]
+        while short_name(inner) not in registered and (outer := find_outer_step(inner, by_name)):
+            if outer in names:  # versions of the code may have nested them both ways
+                break
+            names.append(inner := outer)
         records = (undone.get(undone_name(each, earlier)) for each in names)
         return any(each is not None and each.covers(step) for each in records)
 
-    return [step.name for step in steps if is_undone(step)]
+    return [step.name for step in steps if is_undone(step)] if undone else []
 
 
 def warn_of_kept(run: Attempt, steps: Sequence[StepInfo], again: Container[str]) -> None:
