@@ -45,6 +45,12 @@ def _meetings(events: list[Event]) -> list[Event]:
             paying = {"do": "spend", "name": "paying", "tokens": 1, "seconds": 1}
             items = [paying, {"do": "delay", "name": "delay", "seconds": 1}]
             found.append(run | {"plan": [{"do": "gather", "name": "gather", "items": items}]})
+        elif each.get("id") == "r7" and '"stream"' in json.dumps(each):
+            stream = {"do": "stream", "name": "stream", "count": 1, "flush": 1}
+            plan = [stream, {"do": "sleep", "name": "sleep", "seconds": 1}, {"do": "anew", "name": "anew"}]
+            found.append(
+                run | {"kind": "retried", "plan": [*plan, {"do": "fail", "name": "fail", "times": 1}]}
+            )
         elif each.get("id") == "r4" and '"blocking"' in json.dumps(each):
             slow = {"seconds": 9, "blocking": 1, "retries": 0, "backoff": 1, "timeout": 2, "undo": "before"}
             found.append(run | {"kind": "simple", "plan": [failing | slow | {"keyed": 1}]})
@@ -107,4 +113,24 @@ def _conversation() -> list[Event]:
             {"act": "operate", "run": "chat", "t": at, "ops": [{"op": op, "x": 1, "wait": "inbox"}]}
             for at, op in operations.items()
         ),
+    ]
+
+
+def sagas() -> list[Event]:
+    """Return sagas that are rerun: with a step that is undone in part, with inner steps, and from before an inbox."""
+
+    def book(name: str, refusals: int = 0) -> Event:
+        return {"do": "book", "name": name, "seconds": 0, "refusals": refusals}
+
+    mail = {"do": "mail", "name": "mail", "way": "get", "hops": [book("unused")]}
+    plans = {
+        "g3": [{"do": "pair", "name": "g3", "hops": [book("g3p"), book("g3q", refusals=1)]}],
+        "g4": [{"do": "bundle", "name": "g4", "hops": [book("g4p"), book("g4q")]}],
+        "g5": [book("g5p"), book("g5q"), mail],
+    }
+    return [
+        {"act": "submit_saga", "id": run, "namespace": "default", "mail": [0.5] * (mail in plan)}
+        | {"plan": [*plan, {"do": "sleep", "name": "last", "refusals": 1}]}
+        | {"moves": [[2, "cancel"], [2, "rerun_from" if mail in plan else "rerun"], [2, "rerun"]]}
+        for run, plan in plans.items()
     ]

@@ -327,10 +327,12 @@ def check_shown_output(outcome: Outcome, history: History) -> None:
             # A step that a time limit has cut off, or that a further try of its outer step repeats, is the same try.
             own = [note for note in history.notes["streamed"] if note.run == run_id and not note.may_repeat]
             # An earlier attempt may have gone another way, by a time limit that its failure has taken back.
+            starts = [note for note in history.notes["start"] if note.run == run_id and not note.is_past]
+            last = {note.life: note.attempt for note in sorted(starts, key=lambda note: note.epoch)}
             got = {
                 note.name
                 for note in history.notes["got"]
-                if note.run == run_id and (note.is_in_step or note.attempt == run.attempts[-1].attempt_index)
+                if note.run == run_id and (note.is_in_step or note.attempt == last.get(note.life))
             }
             wanted = {tuple(note.value) for note in own if note.value[0] in got}
             shown = Counter(tuple(each.value) for each in run.shown if tuple(each.value) in wanted)
