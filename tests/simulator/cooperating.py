@@ -198,6 +198,7 @@ class Cooperating(Branching):
             try:
                 values.append(await self.do(work))
             except asyncio.CancelledError:
+                self.note("tidies")
                 values.append(["tidied", await self.do(tidying)])
                 raise
 

@@ -24,9 +24,12 @@ def check_values(outcome: Outcome, history: History) -> None:
     for rerun in _reruns(outcome, history):
         notes = [each for each in history.notes["got"] if each.run == rerun.run]
         first = {each.name: each.value for each in notes if each.epoch == rerun.epoch}
+        rerun_attempt = min((each.attempt for each in notes if each.epoch > rerun.epoch), default=0)
         for note in (each for each in notes if each.epoch > rerun.epoch and each.name in first):
             is_same_code = not history.counts[rerun.run, "note fails"]  # a rerun resets the count of retries
-            if note.name in rerun.before and note.value != first[note.name] and is_same_code:
+            # Without the later steps a caught failure is not final, so a failed attempt of the rerun forgets it.
+            is_open = "failed" in str(first[note.name]) and note.attempt > rerun_attempt
+            if note.name in rerun.before and note.value != first[note.name] and is_same_code and not is_open:
                 history.violate("a rerun changes an earlier value", (first[note.name], note), note.run)
             is_later = note.name in rerun.after and note.name.startswith(("step", "nested"))
             if is_later and note.value == first[note.name] and "#" in str(note.value):

@@ -18,7 +18,7 @@ from tests.simulator.limit_checks import lease_span
 from tests.simulator.loop import now
 from tests.simulator.outcome import NEVER, Outcome
 from tests.simulator.store import RETENTION_MS
-from tests.simulator.task_checks import is_calm
+from tests.simulator.task_checks import is_calm, was_tidied_in_a_drain
 from tests.simulator.tasks import OPTIONS
 
 
@@ -336,11 +336,12 @@ def _is_to_be_undone(
 def _has_failed_with_cause(outcome: Outcome, history: History, run: str) -> bool:
     """Whether a run's undoing has lost too many workers, or its replay ends before a local function.
 
-    New steps end it, and so does the rerun of a call whose result is not stored.
+    New steps end it, and so does the rerun of a call whose result is not stored. No replay repeats the cleanup after
+    a worker has stopped the task.
     """
     undoings = (each for each in outcome.runs.values() if each.info.tags.get(UNDOES_TAG) == run)
     is_changed = len({note.version for note in history.notes["changes"] if note.run == run}) > 1
-    is_changed |= _has_lost_a_result(outcome, history, run)
+    is_changed |= _has_lost_a_result(outcome, history, run) or was_tidied_in_a_drain(history, run)
     return any(
         each.result.category == "process_lost"
         or (is_changed and "how local undoes this is not known" in each.result.message)

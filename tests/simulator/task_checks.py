@@ -387,6 +387,13 @@ def _leaves(error: BaseException) -> list[BaseException]:
     return [leaf for each in inner for leaf in _leaves(each)] if inner else [error]
 
 
+def was_tidied_in_a_drain(history: History, run: str) -> bool:
+    """Whether a run has begun a cleanup under a lease that its worker then handed back."""
+    released = (each for each in history.requested("lease.release") if each.execution_id == run)
+    epochs = {each.fence.lease_epoch for each in released}
+    return any(note.run == run and note.epoch in epochs for note in history.notes["tidies"])
+
+
 def _may_not_undo(result: Any, outcome: Outcome, history: History) -> bool:
     """Whether code has changed, an operator has stopped an undoing or rerun a call, or a task ended as it failed."""
     undoings = (run for run in outcome.runs.values() if UNDOES_TAG in run.info.tags)
@@ -394,6 +401,9 @@ def _may_not_undo(result: Any, outcome: Outcome, history: History) -> bool:
     is_unsure |= "the task does not end, and works outside" in result.message and bool(history.notes["idles"])
     is_unsure |= sagas.REFUSAL in result.message or "Rerun this run when that has succeeded" in result.message
     is_unsure |= "was rerun since" in result.message and any(map(outcome.was_rerun, outcome.runs))
+    is_unsure |= "how local undoes" in result.message and any(
+        was_tidied_in_a_drain(history, note.run) for note in history.notes["tidies"]
+    )
     return is_unsure or history.had("deploy", "canary") or any(run.state == "cancelled" for run in undoings)
 
 
