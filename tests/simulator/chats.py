@@ -70,7 +70,10 @@ def check(run: str, result: list[str], history: History) -> None:
     """The result has each message once and in order. Only going back to an earlier life passes over any."""
     taken = [float(each.split()[1]) for each in result if each.startswith(MAIL)]
     numbers = [each for each in taken if each < math.inf]
-    if taken != sorted(taken) or len(set(numbers)) < len(numbers):
+    mailed = [note for note in history.notes["mailed"] if note.run == run]
+    # A stray copy of a refused message may arrive at any time.
+    in_turn = [each for each in taken if each in {note.number for note in mailed}]
+    if in_turn != sorted(in_turn) or len(set(numbers)) < len(numbers):
         history.violate("a result has a message twice or out of order", taken, run)
     if any(each.execution_id == run and each.back_to for each in history.requested("step.restart")):
         return
@@ -83,6 +86,10 @@ def check(run: str, result: list[str], history: History) -> None:
             is_read |= call.is_ok and INBOX in find_inboxes([step.name for step in call.command.steps])
         elif call.name == "step.restart" or call.command.from_step:
             is_read, dropped_at = False, dropped_at if is_read or call.name == "step.restart" else call.ended
-    sent = {note.number for note in history.notes["mailed"] if note.run == run and note.began > dropped_at}
-    if missed := [each for each in sent - {*numbers} if each < max(taken, default=0)]:
+    sent = {note.number for note in mailed if note.began > dropped_at}
+    if missed := [
+        each
+        for each in sent - {*numbers}
+        if each < (math.inf if math.inf in taken else max(in_turn, default=0))
+    ]:
         history.violate("a result lacks a message", (sorted(missed), taken), run)
