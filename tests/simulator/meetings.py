@@ -125,7 +125,7 @@ def sagas() -> list[Event]:
     mail = {"do": "mail", "name": "mail", "way": "get", "hops": [book("unused")]}
     plans = {
         "g3": [{"do": "pair", "name": "g3", "hops": [book("g3p"), book("g3q", refusals=1)]}],
-        "g4": [{"do": "bundle", "name": "g4", "hops": [book("g4p"), book("g4q")]}],
+        "g4": [{"do": "bundle", "name": "g4", "hops": [book("g4p"), book("g4q"), book("g4s")]}],
         "g5": [book("g5p"), book("g5q"), mail],
     }
     return [

@@ -73,7 +73,12 @@ def _draw_hop(chance: random.Random, do: str, place: str, depth: int) -> Hop:
         place += "r" * (do in IN_VAIN)
         ways = BOOKINGS if do == "limited" else _hops(depth)
         return hop | {"hops": [_draw_hop(chance, chance.choice(ways), place + n, depth) for n in "ab"]}
-    if do in ("loop", "pair", "bundle"):
+    if do == "bundle":
+        ways = ("book", "book", chance.choice(["book", "keyed", "retried", "pair", "inner", "bundle"]))
+        return hop | {
+            "hops": [_draw_hop(chance, way, place + n, depth) for way, n in zip(ways, "pqs", strict=True)]
+        }
+    if do in ("loop", "pair"):
         return hop | {"hops": [_draw_hop(chance, "book", place + n, depth) for n in "pq"]}
     if do in CALLS:
         plans = [draw_plan(chance, place + "r" * (do == "race") + n, depth + 1) for n in "xy"]
@@ -84,6 +89,7 @@ def _draw_hop(chance: random.Random, do: str, place: str, depth: int) -> Hop:
             "plans": plans,
             "kind": chance.choice([*KINDS, "saga", "saga"]),
             "own": is_own,
+            "refusals": chance.choice([0, 0, 1]),
             "numbered": not is_own and do != "submit" and chance.random() < 0.6,
         }
     return hop | {"seconds": chance.choice([0, 0, 1]), "refusals": chance.choice([0, 0, 0, 1, 2])}
@@ -152,8 +158,9 @@ async def release(bookings: list[str], refusals: int = 0) -> None:
     history = History.current
     for booking in bookings:
         history.note("releasing", booking.split()[0], booking=booking)
-        if history.count(booking, "release") <= refusals:
-            raise PermanentError(REFUSAL)
+    if min([history.count(booking, "release") for booking in bookings], default=math.inf) <= refusals:
+        raise PermanentError(REFUSAL)
+    for booking in bookings:
         history.count(booking, "released")
         history.note("released", booking.split()[0], booking=booking)
 
@@ -226,8 +233,8 @@ async def _hop(app: App, ctx: Context, hop: Hop) -> list[str]:
                 await _register(ctx, name, booking, release, [booking], each["refusals"])
             return bookings
         case "bundle":
-            bookings = await ctx.step(name, _book_in_steps, ctx, hop)
-            await _register(ctx, name, bookings[0], release, bookings)
+            bookings = await ctx.step(name, _book_in_steps, app, ctx, hop)
+            await _register(ctx, name, bookings[0], release, bookings[:2], hop["hops"][0]["refusals"])
             return bookings
         case "loop":
             bookings = []
@@ -244,7 +251,9 @@ async def _hop(app: App, ctx: Context, hop: Hop) -> list[str]:
         return await _book(ctx, hop)
     bookings = await _call(app, ctx, hop)
     if hop.get("own"):
-        await ctx.undo("map:" * (hop["do"] == "map") + hop["short"], release, bookings)
+        await ctx.undo(
+            "map:" * (hop["do"] == "map") + hop["short"], release, bookings, hop.get("refusals", 0)
+        )
     return bookings
 
 
@@ -255,7 +264,7 @@ def _named(hop: Hop, short: str, version: int) -> Hop:
 
 
 def _below(hop: Hop, number: int) -> Hop:
-    return _named(hop["hops"][number], hop["short"] + "ab"[number], hop["version"])
+    return _named(hop["hops"][number], hop["short"] + "abc"[number], hop["version"])
 
 
 def _names(hop: Hop) -> tuple[str, dict[str, str]]:
@@ -277,9 +286,11 @@ async def _book_all(run: str, hops: list[Hop]) -> list[str]:
     return [await book(run, hop) for hop in hops]
 
 
-async def _book_in_steps(ctx: Context, hop: Hop) -> list[str]:
-    parts = (_below(hop, number) for number in range(2))
-    return [await ctx.step(each["step"], book, ctx.execution_id, each) for each in parts]
+async def _book_in_steps(app: App, ctx: Context, hop: Hop) -> list[str]:
+    """Book in an inner step and outside of one, both for the outer undo function. The third part has its own."""
+    inner, direct, own = (_below(hop, number) for number in range(3))
+    first = await ctx.step(inner["step"], book, ctx.execution_id, inner)
+    return [first, await book(ctx.execution_id, direct), *await _hop(app, ctx, own)]
 
 
 async def _register(ctx: Context, name: str, booking: str, *how: Any, **former: str) -> None:

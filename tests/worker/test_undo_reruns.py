@@ -271,6 +271,39 @@ async def test_a_rerun_does_not_go_back_past_a_deed_that_is_not_undone(ff: Lab, 
 
 
 @app.task
+async def kept_call(ctx: Context, life: int = 0) -> None:
+    """Each life calls `booker`. Only the middle one has something to undo."""
+    found = await ctx.call(booker, f"life {life}")
+    assert found == f"life {life}"
+    if life == 1:
+        await ctx.call(reserve, "flight")
+        await both(ctx, "visa")
+    await ctx.sleep("a moment", "1s")
+    if life < 2:
+        await ctx.begin_anew(life=life + 1)
+    await ctx.wait_for_signal("confirmed")
+
+
+@pytest.mark.parametrize("bytes_max", [calls.KEPT_BYTES_MAX, 0])
+async def test_a_rerun_that_goes_back_has_the_calls_of_that_life(
+    ff: Lab, monkeypatch: pytest.MonkeyPatch, bytes_max: int
+) -> None:
+    """It does not make them again, and a later undoing knows them as calls of that life."""
+    monkeypatch.setattr(calls, "KEPT_BYTES_MAX", bytes_max)
+    run = ff.client.run((await ff.submit(kept_call)).id)
+    broken.add("flight")
+    for released, booked in (([], []), (["release flight"], ["book flight"])):
+        await ff.advance(seconds=5)
+        await run.cancel()
+        await ff.advance(seconds=1)
+        assert undone() == ["release visa", *released]
+        broken.clear()
+        await run.rerun()
+        await ff.advance(seconds=5)
+        assert happened == [*booked, "book visa", "book life 2"]
+
+
+@app.task
 async def shopping(ctx: Context) -> None:
     await ctx.map(buy, ["bread", "caviar"], return_exceptions=True)
     await ctx.wait_for_signal("confirmed")
