@@ -143,3 +143,44 @@ async def test_months_are_undone_and_done_again(rig: Rig) -> None:
         assert await client.result(timeout="20s") == 4
     assert happened[:3] == ["charge 1", "greet 2", "greet 3"]
     assert happened.count("charge 4") == 1
+
+
+@app.task
+async def booking(ctx: Context) -> None:
+    await ctx.sleep("a while", "1m")
+    await ctx.undo("seat", happened.append, "by the task")
+
+
+@app.task
+async def knows_better(ctx: Context, name: str, life: int = 0) -> None:
+    if life < 2:
+        await ctx.call(booking)
+        await ctx.undo("booking", happened.append, "by the caller")
+        key = await ctx.step_key(name)
+        await ctx.undo(name, happened.append, key)
+        await ctx.step(name, len, key)
+        await ctx.begin_anew(name=name, life=life + 1)
+    await ctx.wait_for_signal("end")
+
+
+@pytest.mark.parametrize("name", ["pay", "pay" * 165])
+async def test_each_undoing_has_only_the_deeds_since_the_last_one(ff, name: str) -> None:
+    """The rerun ends in another life than the one before it."""
+    run, keys = ff.client.run((await ff.submit(knows_better, name)).id), set()
+    for lives in (2, 0, 1, 2):
+        await ff.advance(seconds=5 + 60 * lives)
+        await run.cancel()
+        await ff.advance(seconds=1)
+        assert happened[1::2] == ["by the caller"] * lives and len(happened) == 2 * lives
+        assert keys.isdisjoint(happened[::2])
+        keys.update(happened[::2])
+        happened.clear()
+        await run.rerun()
+
+
+async def test_an_unfinished_call_does_not_get_the_result_of_the_life_before(ff) -> None:
+    run = await ff.submit(knows_better, "pay")
+    await ff.advance(seconds=65)
+    await run.cancel()
+    await ff.advance(seconds=1)
+    assert happened[1:] == ["by the caller"]

@@ -437,6 +437,11 @@ async def tour(ctx: Context, way: str, begins_anew: bool = False) -> None:
             if registers:
                 await ctx.undo("booker", release, part)
 
+    async def around() -> None:
+        await book("flight")
+        for part in PARTS[1:]:
+            await both(ctx, part)
+
     match way:
         case "one step":
             await ctx.step("booker", book_all)
@@ -444,6 +449,9 @@ async def tour(ctx: Context, way: str, begins_anew: bool = False) -> None:
                 await ctx.undo("booker", release, part)
         case "inside":
             await ctx.step("booker", book_all, registers=True)
+        case "around":
+            await ctx.step("booker", around)
+            await ctx.undo("booker", release, "flight")
         case "loop":
             for part in PARTS:
                 await ctx.undo("booker", release, await ctx.call(booker, part))
@@ -485,6 +493,20 @@ async def test_a_rerun_keeps_no_name_with_only_some_of_its_functions_done(
     await run.rerun()
     await ff.advance(seconds=1)
     assert happened[1:] == [f"book {each}" for each in PARTS]
+
+
+@pytest.mark.parametrize("begins_anew", [False, True])
+async def test_a_rerun_repeats_no_step_around_an_undone_one_that_is_not_undone(
+    ff: Lab, begins_anew: bool
+) -> None:
+    run = ff.client.run((await ff.submit(tour, "around", begins_anew)).id)
+    broken.add("flight")
+    await run.cancel()
+    await ff.advance(seconds=1)
+    assert undone() == ["release car", "release hotel"]
+    await run.rerun()
+    await ff.advance(seconds=1)
+    assert not happened and (await run.describe()).failure.category == "not_undone"
 
 
 @pytest.fixture

@@ -107,6 +107,9 @@ async def find_calls(
             for each in tasks
             if each.execution_id not in tried or not tried[each.execution_id].has_succeeded
         ]
+        later = (each for each in others if each.execution_id not in undoings)
+        if not tried and any(_has_passed_over(each, tasks) for each in later):
+            continue
         if left or not all(each.is_recorded(undone) for each in tried.values()):
             is_ordered = any(each.upstream_count for each in parts)
             found.append(Call(member.name, info.created_at_ms, left, is_ordered, tried, undoings))
@@ -122,6 +125,18 @@ async def read_former_undoers(run: Attempt) -> list[ExecutionInfo]:
             found.insert(0, await _info(run, tags[FORMER_TAG]))
             tags = found[0].tags
     return found
+
+
+def _has_passed_over(undoing: ExecutionInfo, tasks: Sequence[ExecutionInfo]) -> bool:
+    """Say whether an undoing has come to its end after these tasks. If it left them out, a function stood for them.
+
+    The name of that function's step does not show it: a rerun that goes back numbers the lives anew.
+    """
+    failure = undoing.failure if undoing.public_state is PublicState.FAILED else None
+    has_tried_all = failure is not None and failure.category == "not_undone"
+    return (has_tried_all or undoing.public_state is PublicState.COMPLETED) and all(
+        0 < (each.completed_at_ms or 0) < (undoing.completed_at_ms or 0) for each in tasks
+    )
 
 
 def _may_have_deeds(task: MemberInfo) -> bool:

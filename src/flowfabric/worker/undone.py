@@ -18,7 +18,16 @@ from flowfabric.contract.execution import ExecutionInfo
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.relations import FLOW_LANE, called_by
 from flowfabric.contract.states import PublicState
-from flowfabric.contract.step import KEY, TO_UNDO, Journal, StepInfo, StepList, find_outer_step, short_name
+from flowfabric.contract.step import (
+    KEY,
+    TO_UNDO,
+    Journal,
+    StepInfo,
+    StepList,
+    find_outer_step,
+    find_outer_steps,
+    short_name,
+)
 from flowfabric.payloads.reading import read_steps
 from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.call_names import with_number
@@ -30,8 +39,7 @@ from flowfabric.worker.task_output import TaskLog
 NOT_KEPT: Final = " [earlier]"
 """Ends the name of a call from before its run began anew, if the steps of that time are not kept."""
 NAMED_MAX: Final = 5
-_NUMBERED_IN_LIFE: Final = re.compile(r"( \[\d+\])( \(\d+\))$")
-"""The undoing numbers the functions of one name last: `pay [1] (2)` stands for the call `pay (2)` of the first life."""
+_OF_A_LIFE: Final = re.compile(r"(.*)( \[\d+\])( \(\d+\))?", re.DOTALL)
 
 
 def undone_name(name: str, earlier: int) -> str:
@@ -78,9 +86,21 @@ async def read_undone(run: Attempt, undoings: Sequence[ExecutionInfo]) -> dict[s
             before = undone.get(name)
             if before is not None and found.at_ms <= before.at_ms:  # by which calls are told apart
                 found = msgspec.structs.replace(found, at_ms=before.at_ms + 1)
-            of_call = _NUMBERED_IN_LIFE.sub(r"\2\1", name)
-            undone |= dict.fromkeys((name, short_name(name), of_call), found)
+            undone |= dict.fromkeys(_forms_of(name), found)
     return undone
+
+
+def _forms_of(name: str) -> tuple[str, ...]:
+    """Return the name of an undoing's step, and the forms under which the run's entries look for it.
+
+    Keys and registrations have short names. The undoing numbers the functions of one name last: `pay [1] (2)` stands
+    for the call `pay (2)` of the first life.
+    """
+    found = _OF_A_LIFE.fullmatch(name)
+    if found is None:
+        return name, short_name(name)
+    step, life = found[1] + (found[3] or ""), found[2]
+    return name, short_name(name), step + life, short_name(step) + life
 
 
 def _decode_undo(step: StepInfo, undoing_id: ExecutionId) -> UndoRecord:
@@ -114,6 +134,20 @@ def find_undone(steps: Sequence[StepInfo], undone: Mapping[str, UndoRecord], ear
         return any(each is not None and each.covers(step) for each in records)
 
     return [step.name for step in steps if is_undone(step)] if undone else []
+
+
+def with_outer(names: Sequence[str], steps: Mapping[str, StepInfo]) -> list[str]:
+    """Add the steps inside of which these have run, with all their tries."""
+    found, outer_steps = dict.fromkeys(names), find_outer_steps(steps) if names else {}
+    while names:
+        outer = {outer_steps[name] for name in names if name in outer_steps}
+        names = [
+            name
+            for name in steps
+            if outer and not outer.isdisjoint((name, tried_name(name, steps))) and name not in found
+        ]
+        found |= dict.fromkeys(names)
+    return [*found]
 
 
 def warn_of_kept(run: Attempt, steps: Sequence[StepInfo], again: Container[str]) -> None:
@@ -161,20 +195,22 @@ async def find_first_undone_life(
     """Return the earlier life from which a rerun goes on, or 0. Fail it if an undoing has left too much for that."""
     if not undoings:
         return 0
+    latest = [each for each in undoings if not _has_gone_on(run, journal, each)]
+    unfinished = [each for each in latest if each.public_state is not PublicState.COMPLETED]
     lives: dict[int, Sequence[StepInfo]] = {}
     for life in range(1, journal.earlier + 1):
-        command = StepList(execution_id=run.lease.execution_id, earlier=life, payloads=False)
+        command = StepList(execution_id=run.lease.execution_id, earlier=life, payloads=bool(unfinished))
         lives[life] = (await run.reads.step.list(command)).steps
     first = next((life for life, steps in lives.items() if find_undone(steps, undone, life)), 0)
     lives[0] = journal.steps
-    latest = [each for each in undoings if not _has_gone_on(run, journal, each)]
-    for undoing in (each for each in latest if each.public_state is not PublicState.COMPLETED):
+    for undoing in unfinished:
         left = [each for each in await read_undoers(run.reads, undoing) if not each.is_recorded(undone)]
         for undoer in left:
             if _keeps(journal, undoer) and await _has_undone_any(run.reads, undoer):
                 raise _undone_in_part(undoer.call)
         for life, steps in lives.items():
             _check_whole_names(steps, undone, life)
+            _check_outer_steps(steps, undone, life)
             if first and not 0 < life <= first and undoing is undoings[-1]:
                 _check_may_drop(steps, undone, life, {each.call for each in left})
     name = next((each.removesuffix(NOT_KEPT) for each in undone if each.endswith(NOT_KEPT)), None)
@@ -210,6 +246,15 @@ def _check_whole_names(steps: Sequence[StepInfo], undone: Mapping[str, UndoRecor
         records = (undone.get(with_number(name, number + 1)) for number in range(count))
         if not all(each is not None and each.covers(results[name]) for each in records):
             raise _undone_in_part(name)
+
+
+def _check_outer_steps(steps: Sequence[StepInfo], undone: Mapping[str, UndoRecord], life: int) -> None:
+    """Fail if a step would run again for an undone one inside of it, and its own function has not succeeded."""
+    again, by_name = find_undone(steps, undone, life), {step.name: step for step in steps}
+    left = {undone_by(name)[1] for name in by_name.keys() - again if name.startswith(TO_UNDO)}
+    for name in with_outer(again, by_name)[len(again) :]:
+        if short_name(name) in left:
+            raise _undone_in_part(undone_name(name, life))
 
 
 def _check_may_drop(
