@@ -101,6 +101,23 @@ def draw_moves(chance: random.Random) -> list[Any]:
     return [[chance.choice([0.001, 1, 2, 4, 8]), move] for move in moves]
 
 
+def draw_lives(chance: random.Random, run: str) -> dict[str, Any]:
+    """Return the plan and moves of a saga with several lives, which is cancelled and rerun again and again."""
+    hops = chance.choices([*_hops(0), *IN_TURN, *["anew"] * 8], k=chance.randint(3, 7))
+    plan = [_draw_hop(chance, do, f"{run}.{number}", 1) for number, do in enumerate(hops)]
+    moves = []
+    for _ in range(chance.randint(2, 4)):
+        moves.append([chance.choice([0.5, 1, 2, 4]), "cancel"])
+        again = chance.choices([*["rerun"] * 6, "rerun_undoing", "rerun_from"], k=chance.randint(1, 2))
+        moves += [[chance.choice([2, 4, 11]), move] for move in again]
+    return {
+        "id": run,
+        "plan": [*plan, {"do": "sleep", "name": "last", "refusals": 3}],
+        "moves": moves,
+        "mail": [],
+    }
+
+
 async def operate(client: Client, run: Any, moves: list[Any]) -> None:
     for number, (seconds, move) in enumerate(moves):
         await pause(seconds)

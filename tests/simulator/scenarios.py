@@ -130,6 +130,8 @@ def _sagas(seed: str) -> list[Event]:
         nap = {"do": "sleep", "name": "nap", "refusals": 1}
         plan = [{"do": "submit", "name": "g2", "kind": "saga", "plans": [[nap]]}, nap]
         events.append(events[0] | {"id": "g2", "plan": plan, "moves": [[2, "cancel"], [2, "rerun"]]})
+    if events and chance.random() < 0.5:
+        events.append(events[0] | sagas.draw_lives(chance, "g6"))
     return events + (meetings.sagas() if events and chance.random() < 0.3 else [])
 
 
