@@ -107,8 +107,11 @@ async def find_calls(
             for each in tasks
             if each.execution_id not in tried or not tried[each.execution_id].has_succeeded
         ]
-        later = (each for each in others if each.execution_id not in undoings)
-        if not tried and any(_has_passed_over(each, tasks) for each in later):
+        tried_at_ms = max((each.info.created_at_ms for each in tried.values()), default=0)
+        later = (
+            each for each in others if each.execution_id not in undoings and each.created_at_ms > tried_at_ms
+        )
+        if any(_has_passed_over(each, tasks) for each in later):
             continue
         if left or not all(each.is_recorded(undone) for each in tried.values()):
             is_ordered = any(each.upstream_count for each in parts)
