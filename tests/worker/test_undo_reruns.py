@@ -246,6 +246,9 @@ async def test_without_room_for_earlier_steps_a_run_goes_on_and_its_rerun_warns(
 async def two_lives(ctx: Context, way: str, life: int = 0) -> None:
     if life == 0:
         await both(ctx, "visa")
+    elif way == "unfinished call":
+        flow = app.workflow("waiting")
+        await ctx.call(flow.after(flow.add(reserve, "flight")).add(quote))
     elif life == 1:
         await (ctx.call(reserve, "flight") if way == "call" else both(ctx, "flight"))
     if life == 0 or (life == 1 and way == "third life"):
@@ -253,10 +256,11 @@ async def two_lives(ctx: Context, way: str, life: int = 0) -> None:
     await ctx.wait_for_signal("confirmed")
 
 
-@pytest.mark.parametrize("way", ["step", "call", "third life"])
+@pytest.mark.parametrize("way", ["step", "call", "unfinished call", "third life"])
 async def test_a_rerun_does_not_go_back_past_a_deed_that_is_not_undone(ff: Lab, way: str) -> None:
     """It would book the flight again, and forget the first one."""
     run = ff.client.run((await ff.submit(two_lives, way)).id)
+    await ff.advance(seconds=1)
     broken.add("flight")
     await run.cancel()
     await ff.advance(seconds=1)

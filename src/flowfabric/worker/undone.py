@@ -204,15 +204,16 @@ async def find_first_undone_life(
     first = next((life for life, steps in lives.items() if find_undone(steps, undone, life)), 0)
     lives[0] = journal.steps
     for undoing in unfinished:
-        left = [each for each in await read_undoers(run.reads, undoing) if not each.is_recorded(undone)]
+        undoers = await read_undoers(run.reads, undoing)
+        left = [each for each in undoers if not each.is_recorded(undone) and _keeps(journal, each)]
         for undoer in left:
-            if _keeps(journal, undoer) and await _has_undone_any(run.reads, undoer):
+            if await _has_undone_any(run.reads, undoer):
                 raise _undone_in_part(undoer.call)
         for life, steps in lives.items():
             _check_whole_names(steps, undone, life)
             _check_outer_steps(steps, undone, life)
             if first and not 0 < life <= first and undoing is undoings[-1]:
-                _check_may_drop(steps, undone, life, {each.call for each in left})
+                _check_may_drop(steps, undone, life, [each.call for each in left])
     name = next((each.removesuffix(NOT_KEPT) for each in undone if each.endswith(NOT_KEPT)), None)
     if latest and name is not None:
         TaskLog(run).warning(
@@ -258,18 +259,25 @@ def _check_outer_steps(steps: Sequence[StepInfo], undone: Mapping[str, UndoRecor
 
 
 def _check_may_drop(
-    steps: Sequence[StepInfo], undone: Mapping[str, UndoRecord], life: int, calls: Container[str]
+    steps: Sequence[StepInfo], undone: Mapping[str, UndoRecord], life: int, calls: Sequence[str]
 ) -> None:
     """Fail if a life that the rerun drops has a registration that is not undone, or one of these calls."""
     done = set(find_undone(steps, undone, life))
-    for name in (step.name for step in steps if step.name not in done):
-        is_own = name.startswith(TO_UNDO)
-        if is_own or undone_name(name.removesuffix(name_came("")), life) in calls:
-            raise PermanentError(
-                f"{undone_by(name)[1] if is_own else name!r} is not undone, and the rerun would do it again: it goes "
-                "back to before the run began anew. The undoing begins again. Rerun this run when that has succeeded",
-                category="not_undone",
-            )
+    left = [
+        undone_by(step.name)[1] for step in steps if step.name.startswith(TO_UNDO) and step.name not in done
+    ]
+    if left := left or [name for name in calls if _life_of(name) == life and not name.endswith(NOT_KEPT)]:
+        raise PermanentError(
+            f"{left[0]!r} is not undone, and the rerun would do it again: it goes back to before the run began anew. "
+            "The undoing begins again. Rerun this run when that has succeeded",
+            category="not_undone",
+        )
+
+
+def _life_of(name: str) -> int:
+    """Return the life of the run that a step of its undoing is for; 0 for the last."""
+    found = _OF_A_LIFE.fullmatch(name)
+    return int(found[2].strip(" []")) if found else 0
 
 
 def _has_gone_on(run: Attempt, journal: Journal, undoing: ExecutionInfo) -> bool:
@@ -284,7 +292,7 @@ def _keeps(journal: Journal, undoer: Undoer) -> bool:
     """Say whether a rerun keeps a call. A rerun from a step makes all calls anew that come after it."""
     names = (undoer.call, name_came(undoer.call))
     is_before = any(step.name in names for step in journal.steps)
-    is_of_earlier_life = any(undoer.call.endswith(undone_name("", n + 1)) for n in range(journal.earlier))
+    is_of_earlier_life = 0 < _life_of(undoer.call) <= journal.earlier
     return is_before or is_of_earlier_life or journal.calls_since_ms <= undoer.info.created_at_ms
 
 
