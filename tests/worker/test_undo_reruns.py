@@ -513,6 +513,20 @@ async def test_a_rerun_repeats_no_step_around_an_undone_one_that_is_not_undone(
     assert not happened and (await run.describe()).failure.category == "not_undone"
 
 
+async def test_a_rerun_from_the_middle_of_a_loop_forgets_no_function(ff: Lab) -> None:
+    run = ff.client.run((await ff.submit(tour, "loop")).id)
+    broken.add("flight")
+    await run.cancel()
+    await ff.advance(seconds=1)
+    broken.clear()
+    await run.rerun(from_step="booker (2)")
+    await ff.advance(seconds=1)
+    assert undone() == ["release car", "release hotel", "release flight"]
+    await run.rerun()
+    await ff.advance(seconds=1)
+    assert happened == [f"book {each}" for each in PARTS]
+
+
 @pytest.fixture
 def all_outside(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FLOWFABRIC_PAYLOADS", str(tmp_path))

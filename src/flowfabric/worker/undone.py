@@ -238,11 +238,11 @@ def _check_whole_names(steps: Sequence[StepInfo], undone: Mapping[str, UndoRecor
     The undoing numbers them in its own order, so a record does not say which call of a loop is undone.
     """
     results = {undone_name(step.name.removesuffix(name_came("")), life): step for step in steps}
-    begun = {
-        each.among.name: each.among.functions
-        for each in undone.values()
-        if each.among and each.among.name in results and each.covers(results[each.among.name])
-    }
+    begun: dict[str, int] = {}
+    for key, record in sorted(undone.items(), key=lambda each: each[1].at_ms):  # the latest count holds
+        name, count = (record.among.name, record.among.functions) if record.among else (key, 1)
+        if name in results and record.covers(results[name]):
+            begun[name] = count
     for name, count in begun.items():
         records = (undone.get(with_number(name, number + 1)) for number in range(count))
         if not all(each is not None and each.covers(results[name]) for each in records):
