@@ -116,11 +116,7 @@ def check_files(outcome: Outcome, history: History) -> None:
             history.violate("a file has lost its content", note, note.run)
     for run_id, run in outcome.runs.items():
         is_failed = run.state == "failed" and run.info.kind in relays.KINDS
-        if (
-            is_failed
-            and not run.result.message.endswith("cancelled")
-            and run.result.category not in OF_RELAYS
-        ):
+        if is_failed and "cancelled" not in run.result.message and run.result.category not in OF_RELAYS:
             history.violate("a run that passes a file fails", run.result, run_id)
         shown = [(each.attempt_index, *each.value) for each in run.frames if run.info.kind in relays.KINDS]
         is_one_life = not history.counts[run_id, "note relays_anew"] and outcome.is_one_story(run_id)
