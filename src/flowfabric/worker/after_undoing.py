@@ -1,0 +1,164 @@
+"""The start of a rerun after an undoing: where it goes on, and whether it may.
+
+It fails as `not_undone` where it would keep a result of which a part is undone, or do again a deed that is not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping, Sequence
+from itertools import dropwhile
+from typing import Final
+
+from flowfabric.contract.backend import Stores
+from flowfabric.contract.execution import ExecutionInfo
+from flowfabric.contract.relations import called_by
+from flowfabric.contract.states import PublicState
+from flowfabric.contract.step import (
+    TO_UNDO,
+    Journal,
+    StepInfo,
+    StepList,
+    short_name,
+)
+from flowfabric.worker.attempt import Attempt
+from flowfabric.worker.call_names import with_number
+from flowfabric.worker.errors import PermanentError
+from flowfabric.worker.step_records import name_came, undone_by
+from flowfabric.worker.task_output import TaskLog
+from flowfabric.worker.undone import (
+    NOT_KEPT,
+    Undoer,
+    UndoRecord,
+    find_undone,
+    life_of,
+    read_undoers,
+    undone_name,
+    with_outer,
+)
+
+NAMED_MAX: Final = 5
+
+
+async def find_first_undone_life(
+    run: Attempt, journal: Journal, undoings: Sequence[ExecutionInfo], undone: Mapping[str, UndoRecord]
+) -> int:
+    """Return the earlier life from which a rerun goes on, or 0. Fail it if an undoing has left too much for that."""
+    if not undoings:
+        return 0
+    latest = [each for each in undoings if not _has_gone_on(run, journal, each)]
+    unfinished = [each for each in latest if each.public_state is not PublicState.COMPLETED]
+    lives: dict[int, Sequence[StepInfo]] = {}
+    for life in range(1, journal.earlier + 1):
+        command = StepList(execution_id=run.lease.execution_id, earlier=life, payloads=bool(unfinished))
+        lives[life] = (await run.reads.step.list(command)).steps
+    first = next((life for life, steps in lives.items() if find_undone(steps, undone, life)), 0)
+    lives[0] = journal.steps
+    for undoing in unfinished:
+        undoers = await read_undoers(run.reads, undoing)
+        left = [each for each in undoers if not each.is_recorded(undone) and _keeps(journal, each)]
+        for undoer in left:
+            if await _has_undone_any(run.reads, undoer):
+                raise _undone_in_part(undoer.call)
+        for life, steps in lives.items():
+            _check_whole_names(steps, undone, life)
+            _check_outer_steps(steps, undone, life)
+            if first and not 0 < life <= first and undoing is undoings[-1]:
+                _check_may_drop(steps, undone, life, [each.call for each in left])
+    name = next((each.removesuffix(NOT_KEPT) for each in undone if each.endswith(NOT_KEPT)), None)
+    if latest and name is not None:
+        TaskLog(run).warning(
+            f"the call {name!r} was undone and is not made again: the run has begun anew since, and has not kept the "
+            "steps of that time"
+        )
+    return first
+
+
+def _undone_in_part(name: str) -> PermanentError:
+    """The result of such a step or call does not hold, and to repeat it would do the other part twice."""
+    return PermanentError(
+        f"{name!r} is undone only in part, so its result does not hold. The undoing of the rest begins again. Rerun "
+        "this run when that has succeeded, or from that step or call to leave the rest",
+        category="not_undone",
+    )
+
+
+def _check_whole_names(steps: Sequence[StepInfo], undone: Mapping[str, UndoRecord], life: int) -> None:
+    """Fail if only some of the functions of one name have run, for a step or for the calls of a loop.
+
+    The undoing numbers them in its own order, so a record does not say which call of a loop is undone.
+    """
+    results = {undone_name(step.name.removesuffix(name_came("")), life): step for step in steps}
+    begun: dict[str, int] = {}
+    for key, record in sorted(undone.items(), key=lambda each: each[1].at_ms):  # the latest count holds
+        name, count = (record.among.name, record.among.functions) if record.among else (key, 1)
+        if name in results and record.covers(results[name]):
+            begun[name] = count
+    for name, count in begun.items():
+        records = (undone.get(with_number(name, number + 1)) for number in range(count))
+        if not all(each is not None and each.covers(results[name]) for each in records):
+            raise _undone_in_part(name)
+
+
+def _check_outer_steps(steps: Sequence[StepInfo], undone: Mapping[str, UndoRecord], life: int) -> None:
+    """Fail if a step would run again for an undone one inside of it, and its own function has not succeeded."""
+    again, by_name = find_undone(steps, undone, life), {step.name: step for step in steps}
+    left = {undone_by(name)[1] for name in by_name.keys() - again if name.startswith(TO_UNDO)}
+    for name in with_outer(again, by_name)[len(again) :]:
+        if short_name(name) in left:
+            raise _undone_in_part(undone_name(name, life))
+
+
+def _check_may_drop(
+    steps: Sequence[StepInfo], undone: Mapping[str, UndoRecord], life: int, calls: Sequence[str]
+) -> None:
+    """Fail if a life that the rerun drops has a registration that is not undone, or one of these calls."""
+    done = set(find_undone(steps, undone, life))
+    left = [
+        undone_by(step.name)[1] for step in steps if step.name.startswith(TO_UNDO) and step.name not in done
+    ]
+    if left := left or [name for name in calls if life_of(name) == life and not name.endswith(NOT_KEPT)]:
+        raise PermanentError(
+            f"{left[0]!r} is not undone, and the rerun would do it again: it goes back to before the run began anew. "
+            "The undoing begins again. Rerun this run when that has succeeded",
+            category="not_undone",
+        )
+
+
+def _has_gone_on(run: Attempt, journal: Journal, undoing: ExecutionInfo) -> bool:
+    """Say whether a rerun has stored anything since an undoing."""
+    return any(
+        step.finished_at_ms > undoing.created_at_ms or step.attempt_index == run.lease.attempt_index
+        for step in journal.steps
+    )
+
+
+def _keeps(journal: Journal, undoer: Undoer) -> bool:
+    """Say whether a rerun keeps a call. A rerun from a step makes all calls anew that come after it."""
+    names = (undoer.call, name_came(undoer.call))
+    is_before = any(step.name in names for step in journal.steps)
+    is_of_earlier_life = 0 < life_of(undoer.call) <= journal.earlier
+    return is_before or is_of_earlier_life or journal.calls_since_ms <= undoer.info.created_at_ms
+
+
+async def _has_undone_any(stores: Stores, undoer: Undoer) -> bool:
+    if undoer.has_succeeded:
+        return True
+    steps = (await stores.step.list(StepList(execution_id=undoer.info.execution_id, payloads=False))).steps
+    if any(step.outcome == "done" and not step.is_note and called_by(step.name) is None for step in steps):
+        return True
+    for each in await read_undoers(stores, undoer.info):
+        if await _has_undone_any(stores, each):
+            return True
+    return False
+
+
+def warn_of_kept(run: Attempt, steps: Sequence[StepInfo], again: Container[str]) -> None:
+    """Name the results that a rerun keeps behind a step that it repeats. Only the task's author knows if they hold."""
+    results = [step.name for step in steps if step.outcome == "done" and not step.is_note]
+    first, *later = [*dropwhile(lambda name: name not in again, results)] or [""]
+    if kept := [name for name in later if name not in again]:
+        names = ", ".join(map(repr, kept[:NAMED_MAX])) + ", ..." * (len(kept) > NAMED_MAX)
+        TaskLog(run).warning(
+            f"{first!r} was undone and is done again, but later results and answers are kept: {names}. If one of "
+            "them depends on it, rerun from that step"
+        )
