@@ -21,6 +21,7 @@ from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.task_output import TaskLog
 
 AT_ONCE: Final = 64
+"""Runs that are read at the same time."""
 
 
 async def read_members(stores: Stores, execution_id: ExecutionId) -> list[MemberInfo]:
