@@ -426,6 +426,8 @@ def check_warnings(outcome: Outcome, history: History) -> None:
             or history.counts[outcome.runs[found[2]].info.tags[UNDOES_TAG], "note drifts"]
         ):
             continue
+        if "has run again since this task got" in found[1] and found[2] in with_new_values:
+            continue
         is_idle = "at asyncio.sleep (loop.py" in found[1] and history.counts[found[2], "note idles"]
         is_limited = "the time limit in line" in found[1] and history.counts[found[2], "note limits"]
         is_left = "had not ended when" in found[1] and history.counts[found[2], "note leaves_behind"]

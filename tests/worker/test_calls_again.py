@@ -9,7 +9,7 @@ from collections.abc import Awaitable
 
 import pytest
 
-from flowfabric import App, Context, PermanentError, TaskFailed
+from flowfabric import App, Context, PermanentError, StepFailed, TaskFailed
 from flowfabric.client.facade import Client
 from flowfabric.contract.attempt import AttemptReadLog
 from flowfabric.contract.states import PublicState
@@ -264,6 +264,46 @@ async def test_a_rerun_from_a_step_keeps_large_calls_before_it(rig: Rig, monkeyp
         await run.result(timeout="20s")
         await run.rerun(from_step="send")
         assert await run.result(timeout="20s") == ["one 1", "a 1", "b 1", "last 2"]
+
+
+@app.task
+async def uses_a_large_result(ctx: Context) -> list[str]:
+    async def branch() -> str:
+        try:
+            found = await ctx.call(convert, "a")
+        except StepFailed:
+            found = "failed"
+        await ctx.step("use", release, "a")
+        return found
+
+    found, _ = await asyncio.gather(branch(), ctx.wait_for_signal("first"))
+    await ctx.wait_for_signal("second")
+    return [found]
+
+
+@pytest.mark.parametrize("then", ["a 1", "a 2", "failed"])
+@pytest.mark.parametrize("room", [0, calls.KEPT_BYTES_MAX])
+async def test_another_end_of_a_call_that_is_read_again_is_reported(
+    rig: Rig, monkeypatch, then: str, room: int
+) -> None:
+    """It keeps the turn of the first one, so no other warning follows."""
+    monkeypatch.setattr(calls, "KEPT_BYTES_MAX", 0)
+    client = Client(rig.stores)
+    async with Worker(rig.stores, app):
+        run = client.run(await rig.submit(uses_a_large_result))
+        await until(lambda: ran["release a"] == 1)
+        await rig.until_state(run.id, PublicState.SUSPENDED)
+        monkeypatch.setattr(calls, "KEPT_BYTES_MAX", room)
+        if then != "a 1":
+            broken.update(["a"] if then == "failed" else [])
+            await client.run((await rig.members(run.id))["convert"]).rerun()
+        for name in ("first", "second"):
+            await rig.answer(run.id, name)
+        assert await run.result(timeout="20s") == [then]
+    page = await rig.stores.attempt.read_log(AttemptReadLog(execution_id=run.id, attempt_index=0))
+    assert {line.text.partition(" since ")[0] for line in page.lines} == (
+        set() if then == "a 1" else {"'convert' has run again"}
+    )
 
 
 @app.task(quota="one")

@@ -138,7 +138,7 @@ class Sequencer:
         expected: dict[str | TimerId, _Expectation] = {}
         skipped = kept.find_inside_finished()
         for name, step in kept.steps.items():
-            if name in skipped:
+            if name in skipped or kept.first_end_of(name) is not step:
                 continue
             waitpoint = kept.waitpoints.get(name)
             if waitpoint is not None and called_by(name) in kept.steps:
