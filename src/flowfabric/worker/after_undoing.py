@@ -53,17 +53,13 @@ async def find_first_undone_life(
         lives[life] = (await run.reads.step.list(command)).steps
     first = next((life for life, steps in lives.items() if find_undone(steps, undone, life)), 0)
     lives[0] = journal.steps
-    for undoing in unfinished:
-        undoers = await read_undoers(run.reads, undoing)
-        left = [each for each in undoers if not each.is_recorded(undone) and _keeps(journal, each)]
-        for undoer in left:
-            if await _has_undone_any(run.reads, undoer):
-                raise _undone_in_part(undoer.call)
-        for life, steps in lives.items():
-            _check_whole_names(steps, undone, life)
-            _check_outer_steps(steps, undone, life)
-            if first and not 0 < life <= first and undoing is undoings[-1]:
-                _check_may_drop(steps, undone, life, [each.call for each in left])
+    calls = [await _find_calls_left(run.reads, journal, each, undone) for each in unfinished]
+    for life, steps in lives.items() if unfinished else ():
+        again = find_undone(steps, undone, life)
+        _check_whole_names(steps, undone, life)
+        _check_outer_steps(steps, again, life)
+        if first and not 0 < life <= first and unfinished[-1] is undoings[-1]:
+            _check_may_drop(steps, set(again), life, calls[-1])
     name = next((each.removesuffix(NOT_KEPT) for each in undone if each.endswith(NOT_KEPT)), None)
     if latest and name is not None:
         TaskLog(run).warning(
@@ -71,6 +67,18 @@ async def find_first_undone_life(
             "steps of that time"
         )
     return first
+
+
+async def _find_calls_left(
+    stores: Stores, journal: Journal, undoing: ExecutionInfo, undone: Mapping[str, UndoRecord]
+) -> list[str]:
+    """Name the calls that a rerun keeps and that an undoing has not finished. Fail if it has undone a part of one."""
+    undoers = await read_undoers(stores, undoing)
+    left = [each for each in undoers if not each.is_recorded(undone) and _keeps(journal, each)]
+    for undoer in left:
+        if await _has_undone_any(stores, undoer):
+            raise _undone_in_part(undoer.call)
+    return [each.call for each in left]
 
 
 def _undone_in_part(name: str) -> PermanentError:
@@ -99,20 +107,17 @@ def _check_whole_names(steps: Sequence[StepInfo], undone: Mapping[str, UndoRecor
             raise _undone_in_part(name)
 
 
-def _check_outer_steps(steps: Sequence[StepInfo], undone: Mapping[str, UndoRecord], life: int) -> None:
+def _check_outer_steps(steps: Sequence[StepInfo], again: Sequence[str], life: int) -> None:
     """Fail if a step would run again for an undone one inside of it, and its own function has not succeeded."""
-    again, by_name = find_undone(steps, undone, life), {step.name: step for step in steps}
+    by_name = {step.name: step for step in steps}
     left = {undone_by(name)[1] for name in by_name.keys() - again if name.startswith(TO_UNDO)}
     for name in with_outer(again, by_name)[len(again) :]:
         if short_name(name) in left:
             raise _undone_in_part(undone_name(name, life))
 
 
-def _check_may_drop(
-    steps: Sequence[StepInfo], undone: Mapping[str, UndoRecord], life: int, calls: Sequence[str]
-) -> None:
+def _check_may_drop(steps: Sequence[StepInfo], done: Container[str], life: int, calls: Sequence[str]) -> None:
     """Fail if a life that the rerun drops has a registration that is not undone, or one of these calls."""
-    done = set(find_undone(steps, undone, life))
     left = [
         undone_by(step.name)[1] for step in steps if step.name.startswith(TO_UNDO) and step.name not in done
     ]
