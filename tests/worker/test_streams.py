@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import threading
+from contextlib import suppress
 from typing import Any
 
 import msgspec
 import pytest
 
+from flowfabric import StepFailed
 from flowfabric.contract.backend import Backend
+from flowfabric.contract.errors import RetentionLimitExceeded
 from flowfabric.contract.execution import ResultCompleted, ResultFailed
+from flowfabric.contract.step import StepList
 from flowfabric.contract.stream import Frame, FramePage, StreamTail
 from flowfabric.worker import App, Context, RetryableError, SyncContext, Worker
 from tests.worker.rig import Rig, until
 
 app = App("streams")
 gate: list[asyncio.Event] = []
+reached, released = threading.Event(), threading.Event()
 
 
 @app.task
@@ -151,6 +157,74 @@ async def test_a_refused_frame_fails_the_attempt(backend: Backend, rig: Rig) -> 
         ended = await rig.run(summarises_too_much)
     assert isinstance(ended, ResultFailed)
     assert "summary document would grow" in ended.message
+
+
+def speak(ctx: SyncContext, fails: bool) -> None:
+    for number in range(3):
+        ctx.stream(number)
+    if fails:
+        raise RetryableError
+
+
+@app.task
+async def speaks_in_a_step(ctx: Context, fails: bool) -> None:
+    async def speak() -> None:
+        for number in range(3):
+            await ctx.stream(number)
+        if fails:
+            raise RetryableError
+
+    with suppress(StepFailed):
+        await ctx.step("speak", speak)
+    await ctx.step("next", int)
+    await ctx.stream("outside")
+    await ctx.step("last", int)
+    reached.set()
+    await asyncio.to_thread(released.wait)
+
+
+@app.task
+def speaks_in_a_thread(ctx: SyncContext, fails: bool) -> None:
+    with suppress(StepFailed):
+        ctx.step("speak", speak, ctx, fails)
+    ctx.step("next", int)
+    ctx.stream("outside")
+    ctx.step("last", int)
+    reached.set()
+    released.wait()
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("task", [speaks_in_a_step, speaks_in_a_thread])
+async def test_a_step_is_stored_after_its_frames(rig: Rig, monkeypatch, task: Any, fails: bool) -> None:
+    """A crash would lose them for good. Other frames still wait for their batch."""
+    monkeypatch.setattr("flowfabric.worker.frames.LINGER_S", 3_600)
+    reached.clear()
+    released.clear()
+    async with Worker(rig.stores, app):
+        execution_id = await rig.submit(task, fails=fails)
+        try:
+            await until(reached.is_set)
+            assert values(await rig.frames(execution_id)) == [0, 1, 2]
+        finally:
+            released.set()
+
+
+@app.task
+async def pays(ctx: Context) -> None:
+    await ctx.step("paid", ctx.stream, "receipt")
+
+
+async def test_a_refused_frame_does_not_lose_its_step(rig: Rig, monkeypatch) -> None:
+    async def refuse(_: object) -> None:
+        raise RetentionLimitExceeded(limit_bytes=1)
+
+    monkeypatch.setattr(rig.stores.stream, "append", refuse)
+    async with Worker(rig.stores, app):
+        ended = await rig.run(pays)
+    assert isinstance(ended, ResultFailed)
+    journal = await rig.stores.step.list(StepList(execution_id=ended.execution_id))
+    assert [(step.name, step.outcome) for step in journal.steps if not step.is_note] == [("paid", "done")]
 
 
 async def test_frames_keep_their_type_and_bytes(backend: Backend, rig: Rig) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from contextlib import suppress
 from typing import Final
 
 from flowfabric.contract import limits
@@ -19,6 +20,7 @@ from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.states import FrameMode
 from flowfabric.contract.stream import FrameInput, StreamAppend
 from flowfabric.payloads.settings import frame_bytes_max
+from flowfabric.worker.in_step import is_in_step
 from flowfabric.worker.leases import HeldLease
 
 LINGER_S: Final = 0.01
@@ -48,6 +50,7 @@ class FrameWriter:
         self._held = held
         self._last: int = lease.frame_sequence
         self._acked: int = lease.frame_sequence
+        self._last_in_step: int = 0
         self._durable: bool = is_durable(lease)
         self._queue: deque[FrameInput] = deque()
         self._queued_bytes: int = 0
@@ -88,6 +91,8 @@ class FrameWriter:
         if len(payload.data) > limits.FRAME_BYTES_MAX // 2 and len(payload.data) > frame_bytes_max():
             raise RetentionLimitExceeded(limit_bytes=frame_bytes_max())
         self._last = frame.sequence
+        if is_in_step():
+            self._last_in_step = frame.sequence
         self._queue.append(frame)
         self._queued_bytes += _wire_bytes(frame)
         if self._durable:
@@ -108,6 +113,14 @@ class FrameWriter:
             await self._wait_acked(self._last)
         if self._error is not None:
             raise self._error
+
+    async def flush_steps(self) -> None:
+        """Wait for the frames of steps: no later attempt writes those of a stored step again.
+
+        A refusal does not keep a result from being stored. The next write raises it, or the end of the attempt.
+        """
+        with suppress(FlowFabricError):
+            await self._wait_acked(self._last_in_step)
 
     async def close(self, *, flush: bool = True) -> None:
         """End the stream's use: acknowledge everything, or with `flush` off drop what is queued."""
