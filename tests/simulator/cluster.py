@@ -21,6 +21,7 @@ from flowfabric.worker import Worker
 from flowfabric.worker.link import Source
 from tests.simulator import lateness, tasks
 from tests.simulator.embedded import Embedded
+from tests.simulator.history import History
 from tests.simulator.loop import Loop, Process, pause
 from tests.simulator.machine import Machine
 from tests.simulator.network import Network, Stores
@@ -61,6 +62,7 @@ class Cluster:
     async def _serve_late(self, serve: Any, chance: random.Random, *args: Any) -> bool:
         if self.timer_lag_s:
             await pause(self.timer_lag_s * chance.random())
+        History.current.reach("timer")
         return await serve(*args)
 
     async def start(self) -> None:

@@ -5,19 +5,24 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
+from contextvars import ContextVar
 from typing import Any
 
 from flowfabric.contract.errors import ResourceExhausted, Unavailable
 from tests.simulator.cluster import Cluster
 from tests.simulator.history import History
-from tests.simulator.loop import Loop, Process, pause
+from tests.simulator.loop import PROCESS, Loop, Process, now, pause
 
 OUTAGE_MAX_S = 8
+AMBUSH_PAUSE_S = 1
+_TARGET: ContextVar[Process | None] = ContextVar("target", default=None)
+"""The process that an ambush has chosen."""
 
 
 def _any(chance: random.Random, processes: dict[int, Any]) -> Any:
-    return processes[chance.randrange(len(processes))]
+    return _TARGET.get() or processes[chance.randrange(len(processes))]
 
 
 async def _set_for(seconds: float, target: object, **values: object) -> None:
@@ -241,6 +246,34 @@ async def failover(cluster: Cluster, chance: random.Random, seconds: float) -> N
     await store_away(cluster, chance, seconds)
 
 
+async def ambush(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    """Strike processes just as a task notes something, or a request or timer is served. Rare moments come first."""
+    history, own, seen, strikes = History.current, PROCESS.get(), Counter[str](), []
+    on_workers = chance.choice([[kill_worker], [stop_worker], [freeze_worker, cut_worker], []])
+    on_servers = chance.choice([[kill_server], [freeze_server], *[[]] * 2 * bool(on_workers)])
+    ready_at = 0.0
+
+    async def strike(fault: Cause, process: Process) -> None:
+        _TARGET.set(process)
+        with history.during(fault.__name__):
+            await fault(cluster, chance, chance.choice([0.2, 0.2, 3, 12]))
+
+    def hear(moment: str) -> None:
+        nonlocal ready_at
+        process = PROCESS.get()
+        is_worker, is_server = process in cluster.workers.values(), process in cluster.servers.values()
+        if faults := on_workers * is_worker or on_servers * is_server:
+            seen[moment] += 1
+            if now() >= ready_at and chance.random() < 0.3 / seen[moment]:
+                ready_at = now() + AMBUSH_PAUSE_S
+                strikes.append(own.start(strike(chance.choice(faults), process)))
+
+    history.listeners.append(hear)
+    await pause(seconds)
+    history.listeners.remove(hear)
+    await asyncio.gather(*strikes)
+
+
 Cause = Callable[[Cluster, random.Random, float], Awaitable[None]]
 
 ON_ANY_STORE: tuple[Cause, ...] = (
@@ -261,11 +294,14 @@ ON_SIMULATED_STORE: tuple[Cause, ...] = (
     *(unknown_commits, lost_wakeups, full_disk, failover, stalled_statements),
 )
 FAULTS = {each.__name__: each for each in (*ON_ANY_STORE, *ON_SIMULATED_STORE)}
+"""The faults that are drawn with a time and a duration. An ambush causes some of them."""
 
 
 async def cause(cluster: Cluster, event: dict[str, Any]) -> None:
     """Cause the fault of an event at its time, and return when it is over."""
     name = event["fault"]
+    if name == "ambush":
+        return await ambush(cluster, random.Random(event["x"]), event["seconds"])
     if cluster.url and FAULTS[name] in ON_SIMULATED_STORE:
         return
     await pause(event["t"])

@@ -70,10 +70,17 @@ class History(logging.Handler):
         self.violations: list[dict[str, Any]] = []
         self.counts: Counter[tuple[str, str]] = Counter()
         self.on_note: Callable[[Any], None] = lambda note: None
+        self.listeners: list[Callable[[str], None]] = []
+
+    def reach(self, moment: str) -> None:
+        """Say that the current process has come to a moment at which a fault may strike."""
+        for listener in self.listeners:
+            listener(moment)
 
     def note(self, event: str, run: str, **fields: Any) -> None:
         self.notes[event].append(SimpleNamespace(event=event, run=run, t=now(), by=PROCESS.get(), **fields))
         self.on_note(self.notes[event][-1])
+        self.reach(event)
 
     def count(self, run: str, name: str) -> int:
         """Count one more of something in a run, and return its number."""

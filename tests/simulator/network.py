@@ -113,6 +113,7 @@ class Exchange:
     async def _serve(self, application: Any) -> None:
         history, began, name = History.current, now(), self.operation.name
         history.requests.append((began, name, self.command))
+        history.reach(name)
         try:
             reply = await application._call(self.operation, self.command, self._receive)
         except ClientGone:

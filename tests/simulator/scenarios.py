@@ -102,7 +102,14 @@ def draw(seed: str) -> list[Event]:
         *_scripts(seed),
         *_relays(seed, events),
         *_sagas(seed),
+        *_ambush(seed),
     ]
+
+
+def _ambush(seed: str) -> list[Event]:
+    chance = random.Random(f"{seed}/ambush")
+    event = {"act": "fault", "fault": "ambush", "seconds": SECONDS + 10, "x": chance.randrange(10**6)}
+    return [event] * (chance.random() < 0.2)
 
 
 def _sagas(seed: str) -> list[Event]:
