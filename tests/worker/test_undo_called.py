@@ -12,8 +12,9 @@ from flowfabric import App, Context, PermanentError, StepFailed
 from flowfabric.contract.errors import ExecutionNotTerminal, FlowAlreadyTerminal
 from flowfabric.contract.execution import ExecutionReadInfo
 from flowfabric.contract.flow import FlowCancel
+from flowfabric.contract.lane import LaneSetState
 from flowfabric.contract.relations import CancellationPolicy
-from flowfabric.contract.states import PublicState
+from flowfabric.contract.states import LaneState, PublicState
 from flowfabric.testing import Lab
 from flowfabric.worker.journal import Journal
 from flowfabric.worker.members import read_members
@@ -446,3 +447,39 @@ async def test_a_call_that_ended_beside_a_step(ff: Lab) -> None:
     await ff.advance(minutes=1)
     assert undone() == ["release flight"]
     assert (await ff.client.run(run.id).describe()).undoing.public_state is PublicState.COMPLETED
+
+
+@app.task
+async def slow_booker(ctx: Context, what: str) -> str:
+    await ctx.sleep("wait", "1m")
+    return await ctx.step("book", book, what)
+
+
+PAUSE, RESUME = (LaneSetState(lane="loops", state=each) for each in (LaneState.PAUSED, LaneState.ACTIVE))
+
+
+@app.task(queue="loops")
+async def in_a_loop(ctx: Context) -> None:
+    for what in ("flight", "hotel"):
+        await ctx.undo("slow_booker", release, await ctx.call(slow_booker, what))
+
+
+@pytest.mark.parametrize("stuck", ["flight", "hotel", ""])
+async def test_an_unstored_last_call_of_a_loop_is_undone_once(ff: Lab, stuck: str) -> None:
+    run = ff.client.run((await ff.submit(in_a_loop)).id)
+    await ff.advance(seconds=90)
+    await ff.backend.lane.set_state(PAUSE)
+    await ff.advance(minutes=1)
+    broken.add(stuck)
+    await run.cancel()
+    await ff.backend.lane.set_state(RESUME)
+    await ff.advance(seconds=1)
+    assert undone() == [f"release {each}" for each in ("hotel", "flight") if each != stuck]
+    broken.clear()
+    await ff.backend.lane.set_state(PAUSE)
+    await run.rerun()
+    if not stuck:  # else the rerun fails
+        await run.cancel()
+    await ff.backend.lane.set_state(RESUME)
+    await ff.advance(seconds=1)
+    assert undone() == [f"release {stuck}"] * bool(stuck)
