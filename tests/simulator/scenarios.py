@@ -33,6 +33,25 @@ FAULTS_OF_SETUPS = (
 
 
 def draw(seed: str) -> list[Event]:
+    events, chance = _draw(seed), random.Random(f"{seed}/offbeat")
+    return [_offbeat(chance, each) for each in events] if chance.random() < 0.3 else events
+
+
+def _offbeat(chance: random.Random, event: Event) -> Event:
+    """Let an operator act a little later. Runs do most of their work in the moments after a whole second."""
+
+    def late() -> float:
+        return round(chance.random() * chance.choice([0.02, 0.1]), 4)
+
+    if "moves" in event:
+        sooner = (
+            [chance.choice([at, 0, 1]) if move == "cancel" else at, move] for at, move in event["moves"]
+        )
+        return event | {"moves": [[at + late(), move] for at, move in sooner]}
+    return event | {"t": event["t"] + late()} if "run" in event and "t" in event else event
+
+
+def _draw(seed: str) -> list[Event]:
     chance = random.Random(f"{seed}/scenario")
     kinds = _some(chance, OPTIONS, chance.choice([0.05, 0.2, 0.5]))
     items, operations_on_runs = _some(chance, ITEMS, 0.7), _some(chance, ON_RUNS, 0.6)
