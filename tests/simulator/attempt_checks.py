@@ -169,7 +169,12 @@ def check_claims(outcome: Outcome, history: History) -> None:
                     "a claim gets a run that does not fit", (claim, lease.kind), lease.execution_id
                 )
             at = outcome.leased_at[lease.execution_id][lease.lease_epoch]
-            asked_at = at - 0.002 if outcome.is_lease_time_exact else -NEVER
+            # After an outage a lease is extended, and a repeated claim finds it with a later end.
+            events = (
+                outcome.runs[lease.execution_id].lease_events if lease.execution_id in outcome.runs else ()
+            )
+            began = [outcome.seconds(each.at_ms) for each in events if each.lease_id == lease.lease_id]
+            asked_at = min([at, *began]) - 0.002 if outcome.is_lease_time_exact else -NEVER
             if lease.lane == "default" and any(since < asked_at and at < until for since, until in pauses):
                 history.violate("a paused queue gives out a run", (at, pauses), lease.execution_id)
 
