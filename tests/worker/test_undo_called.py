@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from flowfabric import App, Context, PermanentError, StepFailed
+from flowfabric.client.merged_results import read_result
 from flowfabric.contract.errors import ExecutionNotTerminal, FlowAlreadyTerminal
 from flowfabric.contract.execution import ExecutionReadInfo
 from flowfabric.contract.flow import FlowCancel
@@ -16,6 +17,7 @@ from flowfabric.contract.lane import LaneSetState
 from flowfabric.contract.relations import CancellationPolicy
 from flowfabric.contract.states import LaneState, PublicState
 from flowfabric.testing import Lab
+from flowfabric.worker import ended_handler
 from flowfabric.worker.journal import Journal
 from flowfabric.worker.members import read_members
 from tests.worker.travel import app, book, both, broken, happened, quote, release, reserve, undone
@@ -483,3 +485,20 @@ async def test_an_unstored_last_call_of_a_loop_is_undone_once(ff: Lab, stuck: st
     await ff.backend.lane.set_state(RESUME)
     await ff.advance(seconds=1)
     assert undone() == [f"release {stuck}"] * bool(stuck)
+
+
+async def test_an_outage_does_not_cut_the_replay_of_an_undoing_short(ff: Lab, monkeypatch) -> None:
+    run = ff.client.run((await ff.submit(in_a_loop)).id)
+    await ff.advance(seconds=90)
+    await ff.backend.lane.set_state(PAUSE)
+    await ff.advance(minutes=1)
+    await run.cancel()
+
+    async def read_late(stores: Any, command: Any) -> Any:
+        await ended_handler.CURRENT.get().held.persist(asyncio.sleep, 3 * ended_handler.RUNS_ON_S)
+        return await read_result(stores, command)
+
+    monkeypatch.setattr(ended_handler, "read_result", read_late)
+    await ff.backend.lane.set_state(RESUME)
+    await ff.advance(minutes=1)
+    assert undone() == ["release hotel", "release flight"]
