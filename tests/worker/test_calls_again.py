@@ -250,6 +250,35 @@ async def test_a_cut_off_call_is_taken_up_once_after_another(ff) -> None:
 
 
 @app.task
+async def ask_at_once_after(ctx: Context, rounds: int, models: list[str]) -> list[str]:
+    """Cancel a call while it is being sent, and make the next ones so many rounds of the event loop later."""
+    asking = asyncio.ensure_future(ctx.call(think, "big"))
+    await ctx.step("pause", asyncio.sleep, 10)
+    asking.cancel()
+    for _ in range(rounds):
+        await asyncio.sleep(0)
+    answers = [await ctx.call(think, model) for model in models]
+    await ctx.sleep("once more from the top", 1_000)
+    return answers
+
+
+@pytest.mark.parametrize("rounds", [0, 1, 5])
+@pytest.mark.parametrize("models", ["small huge", "big small", "small small big"])
+async def test_a_slow_cancel_changes_no_number(ff, monkeypatch, rounds: int, models: str) -> None:
+    """At later starts the cancel meets no request, and arrives sooner."""
+    send = calls._call
+
+    async def hang_once(*args, **kwargs):
+        monkeypatch.setattr(calls, "_call", send)
+        await asyncio.gather(asyncio.Event().wait())
+
+    monkeypatch.setattr(calls, "_call", hang_once)
+    run = await ff.submit(ask_at_once_after, rounds, models.split())
+    assert await run.result() == models.split()
+    assert ran == Counter(models.split())
+
+
+@app.task
 async def publish(ctx: Context) -> list[str]:
     found = [await ctx.call(convert, "one"), *await ctx.map(convert, ["a", "b"])]
     await ctx.step("send", release, "mail")

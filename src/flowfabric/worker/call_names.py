@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Container, Iterable, Sequence
 from typing import Any
@@ -32,6 +33,10 @@ class CallNames:
         """The calls that others have taken up, by the names of the entries that say so."""
         self.in_use: set[str] = set()
         """The names of numbered calls that are under way or have ended."""
+        self.holders: dict[str, dict[str, tuple[asyncio.Task[Any] | None, int]]] = {}
+        """By plain name and numbered one: the task of each open call, and its count of cancels at the beginning."""
+        self.passed_over: set[str] = set()
+        """The notes of this start about numbers that calls have passed over."""
         self.borrowed: set[str] = set()
         """Names that calls have found by their arguments. They do not use up a number."""
         self._lowest: dict[str, int] = {}

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
 from flowfabric.client.submittable import Submittable
-from flowfabric.contract.errors import Refused
+from flowfabric.contract.errors import Misuse, Refused
 from flowfabric.contract.flow_graph import FlowMember, digest_of, namings
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.relations import JOIN
 from flowfabric.contract.step import NOTE, StepDone
+from flowfabric.deadlines import cancels_of
 from flowfabric.payloads.files import describe_files, has_files
 from flowfabric.worker.call_names import usable
 from flowfabric.worker.calls import Members, call
@@ -25,12 +29,15 @@ from flowfabric.worker.changed_steps import is_stored, known_name, unique_name
 from flowfabric.worker.in_step import is_in_step
 from flowfabric.worker.step_records import (
     name_first_arguments,
+    name_passed_over,
     name_taken_up,
 )
-from flowfabric.worker.steps import Steps
+from flowfabric.worker.steps import Steps, instantly
 
 MAP: Final = "map:"
 """Begins the name of a `map`."""
+HOLDERS_MAX: Final = 256
+"""Open calls of its task at which a new one looks."""
 
 
 async def call_by_name(
@@ -51,11 +58,13 @@ async def call_by_name(
     plain, *formerly = usable(names)
     if is_own:
         return await call(steps, await known_name(steps, plain, formerly), members, task, answer)
-    number, detours = unique_name(steps, plain), steps.failures.detours
+    digests, detours = partial(_digests, steps, members, is_workflow=is_workflow), steps.failures.detours
+    number, passed = await _take_number(steps, plain, digests)
     numbers = [each + number.removeprefix(plain) for each in (plain, *formerly)]
     name, *former_names = detours.new_names(numbers)
-    digests = partial(_digests, steps, members, is_workflow=is_workflow)
     use, is_other, used = detours.use(plain, number), False, ""
+    holders = steps.calls.holders.setdefault(plain, {})
+    holders[number] = (own := asyncio.current_task(), cancels_of(own))
     try:
         known = detours.find_call((plain, *formerly), numbers, digests, steps.calls.in_use)
         if known is not None:
@@ -77,6 +86,8 @@ async def call_by_name(
             use.digest, use.call = digests()[0], known
             use.items = _item_digests(members) if plain.startswith(MAP) else ()
         steps.calls.in_use.add(used := known)
+        if passed:
+            await instantly(steps.run, _note_passed(steps, passed, digests()[0]))
         if not is_other:
             await check_last_stored(steps, plain, known, members)
         return await call(steps, known, members, task, answer)
@@ -91,6 +102,44 @@ async def call_by_name(
             if not is_other and steps.is_given_up_by(error):
                 _keep_first_arguments(steps, name, digests()[0], error)
         raise
+    finally:
+        del holders[number]
+
+
+async def _take_number(steps: Steps, plain: str, digests: Callable[[], list[str]]) -> tuple[str, list[str]]:
+    """Return the next free form of a name, and the forms of cancelled calls that it passes over.
+
+    A cancel frees a number only when it has reached the call. That takes longer while the call is being sent than at a
+    later start, so later starts pass over the same numbers.
+    """
+    latest = islice(reversed(steps.calls.holders.get(plain, {}).items()), HOLDERS_MAX)
+    cancelled = [each for each, (task, cancels) in latest if cancels_of(task) > cancels]
+    number, passed = unique_name(steps, plain), list[str]()
+    with suppress(Refused, Misuse):  # the call raises it again
+        while await _has_passed_over(steps, number, digests):
+            passed.append(number)
+            number = unique_name(steps, plain)
+    for each in passed:
+        steps.calls.free(each)
+    return number, cancelled + passed
+
+
+async def _has_passed_over(steps: Steps, number: str, digests: Callable[[], list[str]]) -> bool:
+    calls, kept = steps.calls, steps.journal.kept
+    known = [each for each in (calls.passed_over, kept and kept.passed_over) if each]
+    if not any(name_passed_over(number, digest) in notes for notes in known for digest in digests()):
+        return False
+    # The cancelled call itself may have the same arguments.
+    return number in calls.first_arguments or await _first_arguments(steps, number, ()) not in digests()
+
+
+async def _note_passed(steps: Steps, numbers: Sequence[str], digest: str) -> None:
+    names = [name_passed_over(number, digest) for number in numbers]
+    steps.calls.passed_over.update(names)
+    notes = (
+        StepDone(name=each, payload=Payload(b"null", NOTE)) for each in names if not steps.journal.had(each)
+    )
+    await asyncio.gather(*(steps.sequencer.store(note, is_event=False) for note in notes))
 
 
 async def name_submitted(steps: Steps, names: Sequence[str], member: FlowMember, *, is_own: bool) -> str:

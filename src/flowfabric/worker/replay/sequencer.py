@@ -136,7 +136,7 @@ class Sequencer:
         self._is_loaded = True
         ends = sorted(step.finished_at_ms for step in kept.steps.values())
         expected: dict[str | TimerId, _Expectation] = {}
-        skipped = kept.find_inside_finished()
+        skipped = kept.find_inside_finished() | kept.passed_over
         for name, step in kept.steps.items():
             if name in skipped or kept.first_end_of(name) is not step:
                 continue
