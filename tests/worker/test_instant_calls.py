@@ -161,3 +161,17 @@ async def test_a_read_that_is_cut_off_does_not_count_as_running(
     run = await ff.submit(gives_up_listening, limit_s)
     await ff.advance(seconds=10)
     assert (await run.state).value == "suspended"
+
+
+@app.task
+async def falls_back_to_a_callback(ctx: Context) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(1):
+            await ctx.step("slow", asyncio.sleep, 10)
+    await ctx.callback("other way")
+    chosen.extend((await ctx._run.steps.journal.list()).steps)
+
+
+async def test_a_choice_is_stored_before_the_callback_that_follows_from_it(ff: Lab) -> None:
+    await (await ff.submit(falls_back_to_a_callback)).result()
+    assert [step.name.partition(":")[0] for step in chosen] == ["time passed", "slow"]

@@ -142,6 +142,12 @@ class Failures:
             await sequencer.store(None)
         sequencer.open_entries.clear()
 
+    async def keep_instantly(self) -> None:
+        """Do the same for an instant call that leaves a trace. No turn is given while that waits."""
+        if self._unsaved or self._sequencer.expired:
+            self.save(await self._journal.read(), is_event=False)
+            await self._sequencer.store(None, is_event=False)
+
     def save(self, kept: StoredJournal, *, is_event: bool = True) -> None:
         """Queue the unsaved failures and cancels for storing. An error reaches the entry that is queued next."""
         unsaved, self._unsaved = self._unsaved, []
