@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from tests.simulator import chats, meetings, sagas
 from tests.simulator.bounds import SMALL
 from tests.simulator.clients import ON_NAMESPACES, ON_RUNS
+from tests.simulator.cooperating import COOPERATING
 from tests.simulator.drawer import ITEMS, JOINS, SECONDS, Drawer, Event, draw_operation
 from tests.simulator.faults import FAULTS
 from tests.simulator.relays import draw_route
@@ -23,6 +24,8 @@ from tests.simulator.tasks import OPTIONS, PAID, RENAMED, Item
 SUBMISSIONS, WIDE = 16, 9
 EXPOSED = {"deploy": [*RENAMED], "canary": ["careful", *RENAMED], "lossy_network": ["paid"]}
 """Tasks that a scenario with such a fault has more of."""
+LIMITED = {"first", "within", "outlast", "race", "again", *COOPERATING} - {"tick"}
+"""Items whose `timeout` is a time limit for their own items."""
 FAULTS_OF_SETUPS = (
     ("versions", "canary", 10),
     ("encrypted", "new_key", 40),
@@ -38,11 +41,20 @@ def draw(seed: str) -> list[Event]:
 
 
 def _offbeat(chance: random.Random, event: Event) -> Event:
-    """Let an operator act a little later. Runs do most of their work in the moments after a whole second."""
+    """Let operators act, steps end and time limits expire in the moments after a second, when runs do most work."""
 
     def late() -> float:
-        return round(chance.random() * chance.choice([0.02, 0.1]), 4)
+        return round(chance.random() * chance.choice([0.004, 0.02, 0.1]), 4)
 
+    def shift(item: Item) -> Item:
+        if item.get("do") == "step" and chance.random() < 0.7:
+            item["seconds"] = chance.choice([0, item["seconds"]]) + late()
+        elif item.get("do") in LIMITED and item.get("timeout") and chance.random() < 0.4:
+            item["timeout"] = 0.001 + late()
+        return item
+
+    if event.get("id", "").startswith(("r", "h")):
+        return json.loads(json.dumps(event), object_hook=shift)
     if "moves" in event:
         sooner = (
             [chance.choice([at, 0, 1]) if move == "cancel" else at, move] for at, move in event["moves"]

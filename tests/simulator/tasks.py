@@ -360,7 +360,7 @@ class Interpreter(Cooperating):
         await _result(self.ctx.progress(50, item["name"]))
 
     async def do_back_off(self, item: Item) -> None:
-        if History.current.count(self.ctx.execution_id, item["name"]) == 1:
+        if not self.ctx._run.is_past and History.current.count(self.ctx.execution_id, item["name"]) == 1:
             until = now() + item["seconds"]
             await _result(self.ctx.back_off(item["seconds"]))
             self.note("backs_off", until=until)
