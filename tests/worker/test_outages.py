@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from flowfabric.client.http import HttpStores
 from flowfabric.contract.backend import Backend, Stores
+from flowfabric.contract.errors import OutcomeUnknown
 from flowfabric.contract.execution import ResultCompleted
 from flowfabric.engine.supervisor import Engine
 from flowfabric.server.run import running
-from flowfabric.worker import App, Worker
+from flowfabric.worker import App, SyncContext, Worker
 from tests.proxy import Proxy
 from tests.worker.rig import Rig, opened, until
 
 app = App("outages")
 begun: list[asyncio.Event] = []
+
+raised: list[type] = []
+contexts: list[SyncContext] = []
 
 TTL_S = 0.4
 
@@ -60,3 +66,30 @@ async def _has_run_out(rig: Rig, backend: Backend, execution_id: str) -> bool:
     lease = (await rig.describe(execution_id)).current_lease  # type: ignore[arg-type]
     now_ms = (await backend.timers.read_due(1)).now_ms
     return lease is not None and lease.expires_at_ms + 200 < now_ms
+
+
+@app.task
+def falls_back(ctx: SyncContext, how: str) -> None:
+    contexts.append(ctx)
+    try:
+        ctx.progress(50) if how == "progress" else (ctx.stream("frame"), ctx.flush())
+    except BaseException as error:
+        raised.append(type(error))
+
+
+@pytest.mark.parametrize(("concept", "verb"), [("execution", "progress"), ("stream", "append")])
+async def test_a_lease_that_is_lost_in_an_outage_arrives_as_a_cancel(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, concept: str, verb: str
+) -> None:
+    """`except Exception` would take the store's error for a failure of the task's own work."""
+
+    async def lose(_: object) -> None:
+        contexts[-1]._run.held.lose("stale_lease")
+        raise OutcomeUnknown
+
+    raised.clear()
+    monkeypatch.setattr(getattr(rig.stores, concept), verb, lose)
+    async with Worker(rig.stores, app):
+        await rig.submit(falls_back, how=verb)
+        await until(lambda: bool(raised))
+    assert raised[0] is asyncio.CancelledError
