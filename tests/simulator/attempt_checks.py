@@ -121,7 +121,8 @@ def check_deadlines(outcome: Outcome, history: History) -> None:
 
 def check_tries(outcome: Outcome, history: History) -> None:
     """The next try of a step waits for its backoff, also over a suspension."""
-    attempts = {(note.run, note.epoch): (note.attempt, note.life) for note in history.notes["start"]}
+    starts = (note for note in history.notes["start"] if not note.is_past)
+    attempts = {(note.run, note.epoch): (note.attempt, note.life) for note in starts}
     for failed in (
         history.notes["try_fails"] if outcome.is_clock_steady and not history.had(*BLURRING) else ()
     ):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from tests.simulator.drawer import Event
-from tests.simulator.tasks import BUDGET, RENAMED
+from tests.simulator.tasks import BUDGET, RENAMED, Item
 
 
 def runs_for(events: list[Event]) -> list[Event]:
@@ -51,6 +51,15 @@ def _meetings(events: list[Event]) -> list[Event]:
             found.append(
                 run | {"kind": "retried", "plan": [*plan, {"do": "fail", "name": "fail", "times": 1}]}
             )
+        elif each.get("id") == "r8" and '"nested"' in json.dumps(each) and '"stream"' in json.dumps(each):
+            stream = {"do": "stream", "name": "stream", "count": 1, "flush": 0}
+            plan = [
+                {"do": "nested", "name": "speak", "items": [stream]},
+                {"do": "crash", "name": "crash", "times": 1},
+            ]
+            found.append(run | {"kind": "simple", "plan": plan})
+        elif each.get("large_from") == 100:
+            found += [run | {"kind": "simple", "plan": _cancel_while_sending(ms)} for ms in range(3)]
         elif each.get("id") == "r4" and '"blocking"' in json.dumps(each):
             slow = {"seconds": 9, "blocking": 1, "retries": 0, "backoff": 1, "timeout": 2, "undo": "before"}
             found.append(run | {"kind": "simple", "plan": [failing | slow | {"keyed": 1}]})
@@ -60,6 +69,24 @@ def _meetings(events: list[Event]) -> list[Event]:
         plan = [{"do": "gather", "name": "gather", "items": [call, failing]}]
         found.append(run | {"kind": "retried", "plan": plan, "t": max(0, deploy["t"] - 1)})
     return [each | {"id": f"a{number}"} for number, each in enumerate(found)]
+
+
+def _cancel_while_sending(after_ms: int) -> list[Item]:
+    """Return a plan that cancels a workflow just as it is sent, and calls the next one from a branch."""
+    step = {"do": "step", "name": "step", "seconds": 0}
+    call = {"do": "call", "how": "workflow", "catch": 1, "unnamed": 1, "kinds": ["simple"]}
+    lost, won = (
+        call | {"name": name, "plans": [[step | {"name": name}], [step]]} for name in ("call0", "call1")
+    )
+    return [
+        {
+            "do": "race",
+            "name": "race",
+            "items": [lost, step | {"name": "race0", "seconds": after_ms / 1_000}],
+            "first": 1,
+        },
+        {"do": "shield", "name": "shield", "items": [won, step], "timeout": 1},
+    ]
 
 
 def _meetings_with_operators(events: list[Event]) -> list[Event]:
