@@ -37,7 +37,7 @@ from flowfabric.contract.versions import VersionRetire
 from flowfabric.payloads.settings import with_codec
 from flowfabric.worker.history import read_history
 from flowfabric.worker.members import read_members
-from tests.simulator import chats, relays, reviewing, sagas, scripted, tasks
+from tests.simulator import chats, lurking, relays, reviewing, sagas, scripted, tasks
 from tests.simulator.cluster import Cluster
 from tests.simulator.history import History
 from tests.simulator.loop import Loop, Process, now, pause
@@ -262,6 +262,10 @@ class Clients:
             **{f"report{n}": lambda _: client.budgets.report("outside", {"calls": 1}) for n in range(3)},
         }
         await asyncio.gather(*(try_once(send(*each)) for each in calls.items()))
+
+    async def _lurk(self, event: dict[str, Any]) -> None:
+        client = self.of["default"]
+        await lurking.lurk(event, client.stores, lambda run: RunOperator(client, client.run(run)))
 
     async def _operate(self, event: dict[str, Any]) -> None:
         if "run" not in event:

@@ -1,6 +1,6 @@
 """Drawing a scenario from a seed: a list of events, each of them plain data.
 
-Durations are whole seconds, so that much falls due at one instant. Operators often act two at once, and right when
+Most durations are whole seconds, so that much falls due at one instant. Operators often act two at once, and right when
 something happens in a run. Each scenario leaves out about half of all tasks, operations and faults, so that the rest
 meet more often. An event has its own source of chance: leaving out others changes it as little as possible.
 """
@@ -139,8 +139,10 @@ def _draw(seed: str) -> list[Event]:
 
 def _ambush(seed: str) -> list[Event]:
     chance = random.Random(f"{seed}/ambush")
-    event = {"act": "fault", "fault": "ambush", "seconds": SECONDS + 10, "x": chance.randrange(10**6)}
-    return [event] * (chance.random() < 0.2)
+    how = {"seconds": SECONDS + 10, "x": chance.randrange(10**6)}
+    return [
+        how | each for each in ({"act": "fault", "fault": "ambush"}, {"act": "lurk"}) if chance.random() < 0.2
+    ]
 
 
 def _sagas(seed: str) -> list[Event]:
