@@ -20,6 +20,7 @@ from flowfabric.contract.flow_graph import FlowMember, digest_of, namings
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.relations import JOIN
 from flowfabric.contract.step import NOTE, StepDone
+from flowfabric.contract.transient import suppress_refusal
 from flowfabric.deadlines import cancels_of
 from flowfabric.payloads.files import describe_files, has_files
 from flowfabric.worker.call_names import usable
@@ -115,7 +116,7 @@ async def _take_number(steps: Steps, plain: str, digests: Callable[[], list[str]
     latest = islice(reversed(steps.calls.holders.get(plain, {}).items()), HOLDERS_MAX)
     cancelled = [each for each, (task, cancels) in latest if cancels_of(task) > cancels]
     number, passed = unique_name(steps, plain), list[str]()
-    with suppress(Refused, Misuse):  # the call raises it again
+    with suppress_refusal(), suppress(Misuse):  # the call raises it again
         while await _has_passed_over(steps, number, digests):
             passed.append(number)
             number = unique_name(steps, plain)
