@@ -38,7 +38,7 @@ from flowfabric.worker.steps import Steps, instantly
 MAP: Final = "map:"
 """Begins the name of a `map`."""
 HOLDERS_MAX: Final = 256
-"""Open calls of its task at which a new one looks."""
+"""A new call looks for a cancel at so many of the latest open calls of its task."""
 
 
 async def call_by_name(
