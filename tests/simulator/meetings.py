@@ -58,6 +58,16 @@ def _meetings(events: list[Event]) -> list[Event]:
                 {"do": "crash", "name": "crash", "times": 1},
             ]
             found.append(run | {"kind": "simple", "plan": plan})
+        elif each.get("result_bytes") == 0:
+            call = {
+                "do": "call",
+                "name": "call",
+                "how": "call",
+                "catch": 0,
+                "kinds": ["simple"],
+                "plans": [[]],
+            }
+            found.append(run | {"act": "redo", "kind": "simple", "before": [call], "plan": []})
         elif each.get("large_from") == 100:
             found += [run | {"kind": "simple", "plan": _cancel_while_sending(ms)} for ms in range(3)]
         elif each.get("id") == "r4" and '"blocking"' in json.dumps(each):
