@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 import random
+from collections import Counter
 from functools import partial
 from typing import Any
 
 from flowfabric.contract import limits
 from flowfabric.contract.edge import EdgeSetPolicy, EdgeStage
-from flowfabric.contract.execution import CancelSource, ExecutionCancel, ExecutionCreate
+from flowfabric.contract.execution import CancelSource, ExecutionCancel, ExecutionCreate, ExecutionCreated
 from flowfabric.contract.flow import FlowAdd, FlowCreate, FlowDescribe, FlowListMembers, FlowSeal
 from flowfabric.contract.flow_graph import member_id
 from flowfabric.contract.ids import mint_execution_id
@@ -61,6 +62,12 @@ class Builder:
             run = self._client.run(member_id(self.flow, str(number)))
             if await persist(run.state) == "delayed":
                 await persist(run.cancel)
+        # A late copy of a create makes a run anew once retention has removed it.
+        replies = (call.reply for call in History.current.called("execution.create"))
+        created = Counter(each.execution_id for each in replies if isinstance(each, ExecutionCreated))
+        for member in (member_id(self.flow, str(number)) for number in range(len(self._event["plans"]))):
+            if created[member] > 1 and self._event["kind"] == "brief":
+                await persist(self._client.run(member).cancel)
 
     async def watch(self) -> None:
         """A workflow that is under way has all of its members."""
