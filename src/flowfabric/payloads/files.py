@@ -16,6 +16,7 @@ import msgspec
 
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.ids import mint_uuid
+from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.payloads.envelope import Path as Place, Reference, find, put
 from flowfabric.payloads.storage import PIECE_BYTES
 
@@ -165,6 +166,12 @@ def describe_files(data: bytes) -> bytes:
         return msgspec.json.encode({"type": stored.type, "bytes": stored.bytes, "sha256": stored.digest})
 
     return put(data, {place: describe(handle) for place, handle in handles_in(data).items()})
+
+
+def comparable(payload: Payload) -> bytes:
+    """Return a value as it is in every process. Each one signs the handles of files with its own secret."""
+    is_plain = payload.content_type != JSON_CONTENT_TYPE or not has_files(payload.data)
+    return payload.data if is_plain else describe_files(payload.data)
 
 
 def has_files(data: bytes | msgspec.Raw) -> bool:

@@ -22,7 +22,7 @@ from flowfabric.contract.relations import JOIN
 from flowfabric.contract.step import NOTE, StepDone
 from flowfabric.contract.transient import suppress_refusal
 from flowfabric.deadlines import cancels_of
-from flowfabric.payloads.files import describe_files, has_files
+from flowfabric.payloads.files import comparable
 from flowfabric.worker.call_names import usable
 from flowfabric.worker.calls import Members, call
 from flowfabric.worker.changed_calls import check_last_stored, known_call
@@ -193,10 +193,8 @@ def _digests(steps: Steps, members: Members, *, is_workflow: bool) -> list[str]:
 
 
 def _with_described_files(member: FlowMember) -> FlowMember:
-    """Each process signs the handles of files with its own secret."""
-    if member.input.content_type != JSON_CONTENT_TYPE or not has_files(member.input.data):
-        return member
-    return replace(member, input=Payload(describe_files(member.input.data), JSON_CONTENT_TYPE))
+    data = comparable(member.input)
+    return member if data is member.input.data else replace(member, input=Payload(data, JSON_CONTENT_TYPE))
 
 
 def _take_up(

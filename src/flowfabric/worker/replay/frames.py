@@ -13,10 +13,10 @@ import msgspec
 
 from flowfabric.backends.losses import WRITTEN
 from flowfabric.contract import limits
-from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
+from flowfabric.contract.payloads import Payload
 from flowfabric.contract.step import NOTE, StepDone
 from flowfabric.contract.stream import correlation_of_step
-from flowfabric.payloads.files import describe_files, has_files
+from flowfabric.payloads.files import comparable
 from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.in_step import is_in_step, step_here
 from flowfabric.worker.steps import steps_of
@@ -53,8 +53,7 @@ class WrittenFrames:
             return False
         known = await self._read()
         kind = repr((payload.content_type, more)).encode("utf-8", "surrogatepass")
-        is_plain = payload.content_type != JSON_CONTENT_TYPE or not has_files(payload.data)
-        data = payload.data if is_plain else describe_files(payload.data)
+        data = comparable(payload)
         digest = hashlib.blake2b(data, key=hashlib.sha256(kind).digest(), digest_size=DIGEST_BYTES)
         found = known[self._at : self._at + 1] == [digest.hexdigest()]
         if not found:
