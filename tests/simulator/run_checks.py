@@ -437,10 +437,6 @@ def check_undoing_once(outcome: Outcome, history: History) -> None:
             history.violate("a step is undone more often than it was done", (name, times), run)
 
 
-UNHEARD_S = {"cut_worker": 14, "lossy_network": 14}
-"""A lost heartbeat holds back a worker's entry in the registry until its deadline, and the pause after that."""
-
-
 def check_undo_calls(outcome: Outcome, history: History) -> None:
     """An undo function gets its stored arguments, and waits for the step's function in a worker that is heard."""
     stored = {(note.run, note.name) for note in history.notes["promised"] if not note.is_past}
@@ -450,8 +446,7 @@ def check_undo_calls(outcome: Outcome, history: History) -> None:
         for work in history.notes["worked"]:
             is_beside = (work.run, work.name) == (undo.run, undo.name) and work.began < undo.t < work.t
             if is_beside and not any(
-                each.ended + UNHEARD_S.get(each.name, 0) >= work.began and each.began < undo.t
-                for each in history.faults
+                each.ended >= work.began and each.began < undo.t for each in history.faults
             ):
                 history.violate("a step is undone while it runs", (work, undo), undo.run)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -13,6 +14,7 @@ import pytest
 from flowfabric import App, Context, StepFailed
 from flowfabric.contract.states import PublicState
 from flowfabric.worker import Worker, undoing
+from flowfabric.worker.heartbeat import LeaseKeeper
 from tests.worker.rig import Rig, until
 
 app = App("threads")
@@ -74,8 +76,9 @@ def test_a_step_that_is_given_up_before_it_gets_a_thread_never_runs(ff, by: str)
     assert ff.submit(gives_up, by).result() == []
 
 
-async def test_an_undoing_waits_for_a_try_that_took_too_long(rig: Rig, monkeypatch) -> None:
-    """Else the refund would come before the payment."""
+@pytest.mark.parametrize("failures", [0, 4])
+async def test_an_undoing_waits_for_a_try_that_took_too_long(rig: Rig, monkeypatch, failures: int) -> None:
+    """Else the refund would come before the payment. The worker's entry may be slow to reach the registry."""
     monkeypatch.setattr(undoing, "LOOK_AGAIN_S", 0.05)
     shop, release, happened = App("shop"), threading.Event(), []
 
@@ -92,6 +95,14 @@ async def test_an_undoing_waits_for_a_try_that_took_too_long(rig: Rig, monkeypat
         found = (await rig.describe(run)).undoing
         return bool(happened or (found and found.public_state is PublicState.DELAYED))
 
+    async def beat(keeper, *args) -> None:
+        if keeper.announced and next(tries) < failures:
+            keeper._heart_beating = False
+        else:
+            await real_beat(keeper, *args)
+
+    real_beat, tries = LeaseKeeper._beat, itertools.count()
+    monkeypatch.setattr(LeaseKeeper, "_beat", beat)
     async with Worker(rig.stores, shop):
         await rig.result(run := await rig.submit(order))
         await until(has_looked)

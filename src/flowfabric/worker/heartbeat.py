@@ -52,6 +52,7 @@ TICK_MIN_S: Final = 0.002
 TICKS_PER_LIFE: Final = 12
 CALL_DEADLINE_MAX_S: Final = 10.0
 CALL_DEADLINE_MIN_S: Final = 0.25
+BEAT_DEADLINE_MIN_S: Final = 2.0
 CLOSE_DEADLINE_S: Final = 5.0
 BLOCKED_WARNING_S: Final = 1.0
 TAKEN_FOR_DEAD: Final = frozenset({LeaseExpired.code, StaleLease.code})
@@ -118,8 +119,12 @@ class LeaseKeeper:
         self._calls: set[asyncio.Task[None]] = set()
         self._beat_at = self._now()
         self._heart_beating = False
-        self._news_at: float | None = None
-        """From when on the registration is to be sent, which has changed."""
+        self.announced = 0
+        """Changes of the registration."""
+        self.acknowledged = 0
+        """How many of them have reached the registry."""
+        self._news_at = self._now()
+        """The earliest time to send the others."""
         self._repeats = 0
         """Heartbeats that send it once more: a failover may lose it, and the registry would keep the former one."""
         self._progress_at = self._now()
@@ -150,6 +155,7 @@ class LeaseKeeper:
         """Register the worker again, soon, with what has changed."""
         self._registration = registration
         self._news_at, self._repeats = self._now(), NEWS_REPEATS
+        self.announced += 1
 
     def hold(self, held: HeldLease) -> None:
         """Renew this lease from now on."""
@@ -280,13 +286,14 @@ class LeaseKeeper:
                 held.renewing = True
                 held.asked_at = now
                 self._call(self._renew(stores, held))
+        announced = self.announced  # read first: the worker's thread writes it last
         registration = self._registration
         if registration is None or self._heart_beating:
             return
-        has_news = self._news_at is not None and now >= self._news_at
+        has_news = self.acknowledged < announced and now >= self._news_at
         if has_news or now - self._beat_at >= registration.liveness_ttl_ms / 3_000:
             self._heart_beating = True
-            self._call(self._beat(stores, registration))
+            self._call(self._beat(stores, registration, announced))
 
     def _call(self, coroutine: Awaitable[None]) -> None:
         task = asyncio.ensure_future(coroutine)
@@ -344,13 +351,14 @@ class LeaseKeeper:
         )
         self._drop(held, "event_loop_blocked")
 
-    async def _beat(self, stores: Stores, registration: WorkerRegister) -> None:
+    async def _beat(self, stores: Stores, registration: WorkerRegister, announced: int) -> None:
+        # An undoing expects news within a lease's life, and one call that hangs must not use that up.
+        deadline_s = max(BEAT_DEADLINE_MIN_S, min(CALL_DEADLINE_MAX_S, self._ttl_s / RENEWAL_PART))
         try:
-            async with within(CALL_DEADLINE_MAX_S):
-                if self._news_at is not None:
+            async with within(deadline_s):
+                if self.acknowledged < announced:
                     await stores.worker.register(registration)
-                    if self._registration is registration:
-                        self._news_at = None
+                    self.acknowledged = announced
                 elif self._repeats:
                     await stores.worker.register(registration)
                     self._repeats -= 1
@@ -362,8 +370,7 @@ class LeaseKeeper:
             # Try again after a while, not at the next tick.
             later_s = registration.liveness_ttl_ms / 6_000
             self._beat_at = self._now() - later_s
-            if self._news_at is not None:
-                self._news_at = self._now() + later_s
+            self._news_at = self._now() + min(later_s, deadline_s / 2)
         finally:
             self._heart_beating = False
 
