@@ -24,7 +24,6 @@ from tests.simulator.lateness import CLOCK_FAULTS
 from tests.simulator.loop import now
 from tests.simulator.outcome import NEVER, Outcome
 from tests.simulator.reviewing import QUESTION
-from tests.simulator.tasks import RENAMED
 
 STEP_MAX_S = 10
 TRANSIENT_NAMES = [each.__name__ for each in TRANSIENT]
@@ -188,11 +187,6 @@ def check_once(outcome: Outcome, history: History) -> None:
                 member.input.data for member in call.command.members
             )  # no two calls have the same
             name = inputs if b'"plan":[{' in inputs else call.command.name
-            # A call that has failed is made anew if its task has a new name by the next attempt.
-            is_renamed = any(member.kind in RENAMED.values() for member in call.command.members)
-            former = children[call.command.execution_id, (name, False)]
-            has_failed = not all(_has_succeeded_at_once(outcome, each) for each in former)
-            name = (name, is_renamed and has_failed and not call.reply.waitpoint.endswith("~0"))
             children[call.command.execution_id, name].add(call.reply.child_id)
     began_anew = {note.run for note in history.notes["start"] if note.life}
     began_anew |= {note.run for note in history.notes["relays_anew"]}
@@ -204,10 +198,6 @@ def check_once(outcome: Outcome, history: History) -> None:
         above = (each.info.execution_id for each in outcome.lineage(run))
         if count > 1 and all(map(outcome.is_one_story, (run, *above))):
             history.violate("a step is undone twice", name, run)
-
-
-def _has_succeeded_at_once(outcome: Outcome, run: str) -> bool:
-    return run in outcome.runs and outcome.runs[run].state == "completed" and not outcome.was_rerun(run)
 
 
 def check_answers(outcome: Outcome, history: History) -> None:

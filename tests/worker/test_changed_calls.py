@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,7 +15,10 @@ from flowfabric.contract.errors import ExecutionNotTerminal
 from flowfabric.contract.execution import ExecutionReplay, ResultCompleted
 from flowfabric.contract.policies import ExecutionPolicy, FixedBackoff, RetryPolicy
 from flowfabric.contract.states import PublicState
+from flowfabric.payloads.keys import new_key
+from flowfabric.payloads.settings import with_codec
 from flowfabric.worker import Worker
+from tests.payloads.conftest import write_keys
 from tests.worker.rig import Rig, until
 from tests.worker.test_changed_steps import log_of
 
@@ -106,8 +110,14 @@ async def test_no_call_of_a_renamed_task_is_made_again(
 
 
 @pytest.mark.parametrize("way", [way for way in CALLS if way != "submit"])
-async def test_a_failed_call_goes_on_under_the_new_name(rig: Rig, way: str) -> None:
-    """Its finished steps and members are kept."""
+@pytest.mark.parametrize("is_encrypted", [False, True])
+async def test_a_failed_call_goes_on_under_the_new_name(
+    rig: Rig, way: str, tmp_path: Path, monkeypatch, *, is_encrypted: bool
+) -> None:
+    """Its finished steps and members are kept. An encrypted input contains the name of its task."""
+    if is_encrypted:
+        write_keys(tmp_path / "keys", new_key("one"), monkeypatch)
+        rig = Rig(with_codec(rig.stores))
 
     def failing(name: str, **options: Any) -> App:
         app = App("shop")

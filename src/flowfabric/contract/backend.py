@@ -67,7 +67,7 @@ DISPENSABLE: Final[Mapping[type[msgspec.Struct], tuple[str, ...]]] = {
     ExecutionFail: ("runs_on", "traceback"),
     ExecutionReadContext: ("in_parts",),
     ExecutionReadResult: ("in_parts",),
-    FlowCall: ("undone_at_ms",),
+    FlowCall: ("former_digests", "undone_at_ms"),
     FlowCreate: ("creator",),
     FlowMember: ("fairness_key", "weight"),
     SchedulePublish: ("actor", "renamed"),

@@ -111,6 +111,13 @@ class PayloadCodec:
             )
         return found
 
+    def reseal(self, payload: Payload, field: Field, run: ExecutionId) -> Payload:
+        """Return an encrypted payload as `encode` makes it for another field of the same kind."""
+        found = read_envelope(payload)
+        assert found is not None and self.keys is not None
+        sealed = sealing.seal(self._unseal(payload, Field(field.kind)), field, self.keys.of(run))
+        return write_envelope(Envelope(sealed=sealed), found[1])
+
     async def _without_large(
         self, payload: Payload, field: Field, run: ExecutionId | None, into: Sequence[str]
     ) -> tuple[Payload, bytes]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing, nullcontext
+from itertools import islice
 from typing import Any, Final, TypeVar, cast
 from uuid import UUID, uuid5
 
@@ -36,7 +37,7 @@ from flowfabric.contract.execution import (
     ResultCompleted,
 )
 from flowfabric.contract.flow import FlowCall, FlowCalled, FlowCreate
-from flowfabric.contract.flow_graph import FlowMember, member_id
+from flowfabric.contract.flow_graph import FlowMember, digest_of, member_id, namings
 from flowfabric.contract.ids import ExecutionId, PartitionCounts, mint_execution_id, mint_uuid
 from flowfabric.contract.lease import LeasesClaimed, LeaseTaken
 from flowfabric.contract.merged import in_parts, parts_in
@@ -151,7 +152,8 @@ class CodecStores:
                 await self._keep_for_members(command.members, flow_id, flow_id)
                 return replace(command, flow_id=flow_id, members=members)
             case FlowCall():
-                return replace(command, members=await self._members(command.members, command.execution_id))
+                encoded = replace(command, members=await self._members(command.members, command.execution_id))
+                return replace(encoded, former_digests=self._former_digests(encoded))
             case SignalSend(execution_id=run, key=key):
                 field = Field("signal", key, run, mint_uuid())
                 return replace(command, payload=await encode(command.payload, field, run))
@@ -206,10 +208,25 @@ class CodecStores:
     async def _members(self, members: Sequence[FlowMember], owner: ExecutionId) -> tuple[FlowMember, ...]:
         async def call_encoded(member: FlowMember) -> FlowMember:
             into = [each.into for each in member.after if each.into.startswith("/")]
-            field = Field("input", member.kind, salt=f"{owner} {member.name}")
+            field = _input_of(member, owner)
             return replace(member, input=await self.codec.encode(member.input, field, owner, into))
 
         return tuple(await together(call_encoded(member) for member in members))
+
+    def _former_digests(self, encoded: FlowCall) -> tuple[str, ...]:
+        """Return the digests that an encrypted call had under the former names of its tasks."""
+        caller, is_first_start = encoded.execution_id, encoded.fence and encoded.fence.lease_epoch == 1
+        if self.codec.keys is None or is_first_start:
+            return ()
+        return tuple(
+            digest_of(
+                [
+                    replace(each, input=self.codec.reseal(each.input, _input_of(each, caller), caller))
+                    for each in members
+                ]
+            )
+            for members in islice(namings(encoded.members, encoded.formerly), 1, None)
+        )
 
     async def _encode_schedule_input(
         self, schedule: ScheduleSet | TaskSchedule, namespace: str, name: str
@@ -463,3 +480,7 @@ def with_texts(value: Any, keys: Keys) -> Any:
             return replace(value, **changed) if changed else value
         case _:
             return value
+
+
+def _input_of(member: FlowMember, owner: ExecutionId) -> Field:
+    return Field("input", member.kind, salt=f"{owner} {member.name}")

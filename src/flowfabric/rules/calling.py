@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import chain
 from typing import NamedTuple
 
 from flowfabric.contract import limits
@@ -147,7 +148,8 @@ def _called_before(view: View, command: FlowCall, waitpoint: str, child: Subject
 
 def _is_changed(command: FlowCall, child: Subject) -> bool:
     known = child.relations.asked
-    return bool(known) and known not in map(digest_of, namings(command.members, command.formerly))
+    digests = chain(command.former_digests, map(digest_of, namings(command.members, command.formerly)))
+    return bool(known) and known not in digests
 
 
 def _settle_and_reply(view: View, command: FlowCall, waitpoint: str, child: Subject) -> FlowCalled:
