@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import flowfabric
-from flowfabric import App, Context, Outcome
+from flowfabric import App, Client, Context, Outcome
 from flowfabric.contract import limits
 from flowfabric.contract.errors import Corrupt, IdempotencyConflict
 from flowfabric.contract.execution import ExecutionDescribe, ExecutionReadContext, ExecutionReadResult
@@ -20,8 +20,9 @@ from flowfabric.payloads.codec import PayloadCodec
 from flowfabric.payloads.keys import Keys, new_key
 from flowfabric.payloads.settings import payload_codec
 from flowfabric.payloads.stores import behind
+from flowfabric.worker import Worker
 from tests.payloads.conftest import working, write_keys as write
-from tests.worker.rig import until
+from tests.worker.rig import opened, until
 
 SECRET = "Erna Muster, 4 Rue du Lac"
 app = App("encrypted")
@@ -92,6 +93,12 @@ async def first_seen(ff: flowfabric.Client, run_id: Any) -> bytes:
     """Return a run's input as its store has it."""
     inner: Any = ff.stores.inner  # pyright: ignore
     return (await inner.execution.read_context(ExecutionReadContext(execution_id=run_id))).input.data
+
+
+async def test_a_client_of_open_stores_encrypts(keys: Path, tmp_path: Path) -> None:
+    async with opened(f"sqlite:///{tmp_path / 'store.db'}") as (_, backend), Worker(backend, app):
+        assert await (await Client(backend).submit(shouted, SECRET)).result(timeout=20) == SECRET.upper()
+    assert await has_a_word(tmp_path) == []
 
 
 async def test_no_store_has_a_word(store: str, keys: Path, tmp_path: Path) -> None:

@@ -20,7 +20,6 @@ from flowfabric.contract.execution import ExecutionCount, ExecutionSettle
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.states import PublicState
 from flowfabric.engine.timers import run_due
-from flowfabric.payloads.settings import with_codec
 from flowfabric.worker.heartbeat import TESTED
 
 MEMORY_URL: Final = "sqlite:///:memory:"
@@ -41,7 +40,7 @@ class Embedded:
     def __init__(self, backend: Backend, clock: ManualClock) -> None:
         self.backend: Final = backend
         self.clock: Final = clock
-        self.client: Final = Client(with_codec(backend), now_ms=backend.now_ms)
+        self.client: Final = Client(backend)
         self._outlasted_at_ms = clock.now_ms()
         self._waited_for: Work = frozenset()
         self._patience_s = PATIENCE_S
