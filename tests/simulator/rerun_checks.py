@@ -48,7 +48,10 @@ def check_work(outcome: Outcome, history: History) -> None:
             each for each in history.notes["begin"] if each.run == rerun.run and each.epoch > rerun.epoch
         ]
         ended = {each.name: each.t for each in reversed(history.notes["did"]) if each.run == rerun.run}
-        if begun and ended.get(begun[0].name, 0) < ended[PIVOT]:
+        raised = (each.epoch for each in history.notes["raises"] if each.run == rerun.run)
+        is_retry = begun and any(rerun.epoch < epoch < begun[0].epoch for epoch in raised)
+        has_failed = begun and begun[0].name not in ended
+        if begun and ended.get(begun[0].name, 0) < ended[PIVOT] and not (is_retry and has_failed):
             history.violate("a rerun repeats an earlier step", begun[0], rerun.run)
         for call in history.called("flow.call") if begun else ():
             command = call.command
