@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
+from flowfabric.parameters import signature_of
+
 if TYPE_CHECKING:
     from flowfabric.testing.lab import Lab
     from flowfabric.worker import App
@@ -73,6 +75,6 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     test = inspect.unwrap(pyfuncitem.obj)
     if testing is None or not isinstance(lab, testing.Lab) or not inspect.iscoroutinefunction(test):
         return None
-    names = [name for name in inspect.signature(test).parameters if name in arguments]
+    names = [name for name in signature_of(test).parameters if name in arguments]
     lab.run_test(test(**{name: arguments[name] for name in names}))
     return True

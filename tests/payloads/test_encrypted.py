@@ -18,7 +18,7 @@ from flowfabric.contract.relations import MERGED_TAG
 from flowfabric.contract.step import FORGOTTEN, StepList, StepSumModels
 from flowfabric.payloads.codec import PayloadCodec
 from flowfabric.payloads.keys import Keys, new_key
-from flowfabric.payloads.settings import payload_codec
+from flowfabric.payloads.settings import KEYS, PLACE, payload_codec
 from flowfabric.payloads.stores import behind
 from flowfabric.worker import Worker
 from tests.payloads.conftest import working, write_keys as write
@@ -195,7 +195,10 @@ async def test_results_of_other_runs_stay_encrypted(store: str, keys: Path, tmp_
         inner: Any = ff.stores.inner  # pyright: ignore
         end = await inner.execution.read_result(ExecutionReadResult(execution_id=run.id))
         taken = json.loads(end.result.data)
-        outsider = flowfabric.Client(inner)
+        with pytest.MonkeyPatch.context() as without_codec:
+            for name in (KEYS, PLACE):
+                without_codec.delenv(name)
+            outsider = Client(inner)
         flow = flows.workflow("letters")
         for given in (
             await outsider.submit("repeated", name=taken, tags={MERGED_TAG: "merged"}),

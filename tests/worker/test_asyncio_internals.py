@@ -1,4 +1,4 @@
-"""The facts that replay reads from asyncio without an interface. They hold on CPython 3.11, 3.12, 3.13 and 3.14.
+"""The facts that replay reads from asyncio without an interface. They hold on CPython 3.11 to 3.15.
 
 On a later Python the first test fails: run the others there, and add the version.
 """
@@ -18,7 +18,7 @@ from flowfabric.deadlines import within
 from flowfabric.worker.replay.failures import is_retrieved
 from flowfabric.worker.replay.timers import Timer, site_of, timer_behind
 
-CHECKED = {(3, 11), (3, 12), (3, 13), (3, 14)}
+CHECKED = {(3, 11), (3, 12), (3, 13), (3, 14), (3, 15)}
 
 
 def test_this_python_was_checked() -> None:

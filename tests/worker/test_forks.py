@@ -23,6 +23,7 @@ from flowfabric.worker.task import AnyTask
 from tests.worker.rig import Rig, opened
 from tests.worker.test_processes import worker_process
 
+pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 app = App("forks")
 stores: list[Backend] = []
 

@@ -18,6 +18,7 @@ from flowfabric.contract import limits
 from flowfabric.contract.backend import Backend, BackupReport, CopyReport
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.ids import PartitionCounts
+from flowfabric.lazy_tasks import keep_tasks_lazy
 
 __all__ = [
     "Clock",
@@ -70,6 +71,7 @@ async def connect(
     Raises: Misuse when the URL names nothing that can be opened or the store is not ours to open, Corrupt when it is
     damaged, Unavailable when it cannot be reached. In none of these cases anything was changed.
     """
+    keep_tasks_lazy()
     if retention_ms is None:
         retention_ms = _retention_from_environment()
     scheme = url.partition(":")[0]

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import inspect
 import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -21,6 +20,7 @@ from flowfabric.contract.errors import FlowFabricError, Misuse
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.relations import UNDOES_TAG, called_by, end_key
 from flowfabric.contract.step import NOTE, StepDone, StepInfo, name_inside, short_name
+from flowfabric.parameters import signature_of
 from flowfabric.worker.attempt import Attempt, handled_error
 from flowfabric.worker.in_step import SCOPE
 from flowfabric.worker.journal import StoredJournal
@@ -56,7 +56,7 @@ def former_names(function: Callable[..., Any], arguments: dict[str, Any]) -> Seq
     if "formerly" not in arguments:
         return ()
     with suppress(TypeError, ValueError):
-        if "formerly" in inspect.signature(function).parameters:
+        if "formerly" in signature_of(function).parameters:
             return ()
     return names_in(arguments.pop("formerly"))
 

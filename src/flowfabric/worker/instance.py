@@ -18,6 +18,7 @@ from flowfabric.contract.ids import ClaimId, Kind
 from flowfabric.contract.lease import LeaseClaim
 from flowfabric.contract.worker import WorkerMarkDead, WorkerRegister
 from flowfabric.deadlines import within
+from flowfabric.lazy_tasks import keep_tasks_lazy
 from flowfabric.signals import shield_forks
 from flowfabric.telemetry import log
 from flowfabric.worker.heartbeat import BLOCKED_WARNING_S, LeaseKeeper, StoresFactory, lease_ttl_ms
@@ -96,6 +97,7 @@ class Instance:
 
         `noted` is the registration with the worker's current state.
         """
+        keep_tasks_lazy()
         self.check_process()
         keep_from_forks(self._stores)
         self._unshield = shield_forks()

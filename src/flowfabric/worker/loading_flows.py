@@ -19,6 +19,7 @@ from flowfabric.client.values import TypedDecoder
 from flowfabric.contract import ids
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.flow import FlowCreate
+from flowfabric.parameters import signature_of
 from flowfabric.worker.flows import Flow
 from flowfabric.worker.loading import import_place, split_reference
 
@@ -90,7 +91,7 @@ def _decode_arguments(function: Any, name: str, arguments: bytes) -> dict[str, A
     """Turn JSON into what a function takes."""
     try:
         given = _ARGUMENTS.decode(arguments)
-        inspect.signature(function).bind(**given)
+        signature_of(function).bind(**given)
         hints = typing.get_type_hints(function)
         return {
             key: TypedDecoder(hints.get(key, Any), f"argument {key} of {name}").decode(value)
@@ -101,5 +102,5 @@ def _decode_arguments(function: Any, name: str, arguments: bytes) -> dict[str, A
 
 
 def _example(function: Any) -> str:
-    names = ", ".join(f'"{name}": ...' for name in inspect.signature(function).parameters)
+    names = ", ".join(f'"{name}": ...' for name in signature_of(function).parameters)
     return f"--input '{{{names}}}'"

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from flowfabric.contract.errors import Misuse
+from flowfabric.parameters import signature_of
 from flowfabric.telemetry import log
 
 _LOG = log.get_logger("flowfabric.worker")
@@ -37,7 +38,7 @@ def resource_from(function: Callable[[], Any]) -> Resource:
     inner = inspect.unwrap(function)
     if not inspect.isasyncgenfunction(inner):
         raise Misuse(f"resource {name} is an `async def` that yields once: what tasks share")
-    if inspect.signature(inner).parameters:
+    if signature_of(inner).parameters:
         raise Misuse(f"resource {name} takes no arguments")
     try:
         returned = typing.get_type_hints(inner).get("return")

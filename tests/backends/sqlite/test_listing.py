@@ -135,3 +135,4 @@ async def test_a_page_costs_the_same_however_many_there_are(tmp_path: Path) -> N
         few = [cost(page) for page in pages]
         await create_many(store, 3_000)
         assert all(cost(page) <= 1.5 * before for page, before in zip(pages, few, strict=True))
+        connection.close()

@@ -42,8 +42,7 @@ def warn_if_cut_off(
             f"the time limit{place} does not count while the run waits for {name!r}: pass `timeout` to the wait, or "
             "use ctx.first with a time"
         )
-    if any(branches.get(task) is None for task in waiting if task is not None):
-        above.add(run.own_task)  # a thread waits, or the handler itself
+    above.add(run.own_task)  # the creators of threads and of eager tasks may be unknown
     modules = map(_module_of, _frames_of(run.own_task))
     app = next((each for each in modules if not each.startswith("flowfabric.")), "").partition(".")[0]
     for task in (run.own_task, *branches):
