@@ -31,11 +31,15 @@ LOWEST_TESTS := tests/worker/test_signature.py tests/worker/test_logs.py tests/c
 	tests/backends/postgres/test_urls.py tests/backends/valkey/wire/test_subscriber.py
 # Frameworks need newer versions of what the other extras accept as well, and are tested with their own lowest by all tests.
 LOWEST_EXTRAS := otel postgres pydantic sentry sso valkey
+NEWEST := build/newest
+NEWEST_PYTHON ?= python3.15
+NEWEST_TESTS := tests/langgraph/test_random_graphs.py $(patsubst %,tests/worker/test_%.py,\
+	asyncio_internals failures first newer_pythons outside_steps paused_branches random_handlers returned signature)
 IMAGE_EXTRAS := buckets otel postgres sentry sso valkey
 LOCK_FLAGS := --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url \
 	--no-emit-find-links --no-header --no-annotate $(UPGRADE)
 
-.PHONY: help venv demo test lowest matrix planted simulate check fmt weaknesses bench bench-peers faults docs lock clean
+.PHONY: help venv demo test lowest newest matrix planted simulate check fmt weaknesses bench bench-peers faults docs lock clean
 
 help: ## Print this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' Makefile
@@ -92,6 +96,9 @@ faults: $(VENV)/.dev ## Run the slow fault tests (KILLS=500 process kills)
 
 lowest: $(LOWEST)/.installed ## Run a few tests with the lowest versions that pyproject.toml allows
 	$(LOWEST)/bin/python -m pytest -q -W default $(LOWEST_TESTS) $(ARGS)
+
+newest: $(NEWEST)/.installed ## Run the tests that depend on asyncio with another Python (NEWEST_PYTHON=python3.15)
+	$(NEWEST)/bin/python -m pytest -q $(NEWEST_TESTS) $(ARGS)
 
 matrix: $(VENV)/.dev ## Run every case of the conformance suite on every store
 	FLOWFABRIC_CONFORMANCE=all $(PY) -m pytest -n $(JOBS) --dist worksteal tests/conformance tests/differential $(ARGS)
@@ -176,4 +183,11 @@ $(LOWEST)/.installed: requirements/lowest.txt | $(PY)
 	@$(PY) -m venv --clear --without-pip $(LOWEST)
 	@$(call install,$(LOWEST)/bin/python,--require-hashes -r requirements/lowest.txt)
 	@$(call install,$(LOWEST)/bin/python,--no-deps --no-build-isolation --editable .)
+	@touch $@
+
+$(NEWEST)/.installed: requirements/dev.txt | $(PY)
+	@echo 'installing into $(NEWEST)'
+	@$(NEWEST_PYTHON) -m venv --clear --without-pip $(NEWEST)
+	@$(call install,$(NEWEST)/bin/python,--require-hashes -r requirements/dev.txt)
+	@$(call install,$(NEWEST)/bin/python,--no-deps --no-build-isolation --editable .)
 	@touch $@
