@@ -33,7 +33,7 @@ LOWEST_TESTS := tests/worker/test_signature.py tests/worker/test_logs.py tests/c
 LOWEST_EXTRAS := otel postgres pydantic sentry sso valkey
 NEWEST := build/newest
 NEWEST_PYTHON ?= python3.15
-NEWEST_TESTS := tests/langgraph/test_random_graphs.py $(patsubst %,tests/worker/test_%.py,\
+NEWEST_TESTS := tests/client/test_greenlets.py tests/langgraph/test_random_graphs.py $(patsubst %,tests/worker/test_%.py,\
 	asyncio_internals failures first newer_pythons outside_steps paused_branches random_handlers returned signature)
 IMAGE_EXTRAS := buckets otel postgres sentry sso valkey
 LOCK_FLAGS := --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url \

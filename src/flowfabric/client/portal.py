@@ -14,6 +14,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Generator
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
+from flowfabric.client.greenlets import keep_loop_to_itself
 from flowfabric.contract.errors import Misuse
 
 STOP_TIMEOUT_S: Final = 10.0
@@ -36,6 +37,7 @@ class Portal:
         self._thread.start()
 
     def _serve(self) -> None:
+        keep_loop_to_itself()
         asyncio.set_event_loop(self._loop)
         try:
             self._loop.run_forever()
