@@ -172,7 +172,7 @@ class Provider:
         setting = self._setting
         address = f"{setting.issuer.rstrip('/')}/.well-known/openid-configuration"
         client: Any = _Client(
-            None,
+            None,  # pyright: ignore[reportArgumentType] -- a framework would only store tokens
             client_id=setting.client_id,
             client_secret=setting.client_secret,
             server_metadata_url=address,
