@@ -235,7 +235,7 @@ def _login_error(error: Exception) -> Unauthorized | Unavailable:
     _LOG.warning("login_failed", error=type(error).__name__, reason=ids.clip(str(error), 500))
     if isinstance(error, httpx2.HTTPError):
         return Unavailable("the login service does not answer")
-    if isinstance(error, AuthlibBaseError):
+    if isinstance(error, AuthlibBaseError) and not isinstance(error.__cause__, JoseError):
         return Unauthorized("the login service refuses this server; its log says why")
     return Unauthorized("the login service said something that cannot be trusted")
 
@@ -249,6 +249,8 @@ def _ways(setting: SingleSignOn, offered: list[str]) -> list[OAuth2ClientAuth]:
         ways.append(OAuth2ClientAuth(*plain, _POST))
     if _BASIC in offered and encoded != plain:
         ways.append(OAuth2ClientAuth(*plain, _BASIC))
+    for way in ways:
+        way.encode_client_credentials = False  # else Authlib encodes them again, from 1.10 on
     return ways
 
 
