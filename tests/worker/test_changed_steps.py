@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Callable
 from typing import Any, Literal
@@ -209,6 +210,9 @@ async def test_a_person_decides_about_a_changed_step(
 @pytest.mark.parametrize("options", [{}, {"on_changed_steps": "ask"}])
 async def test_steps_that_are_moved_or_added_bother_nobody(rig: Rig, options: dict[str, Any]) -> None:
     """A new step before one that is still asked for is no renamed one."""
+    asyncio.get_running_loop().set_debug(
+        True
+    )  # it is tried out in a thread, which must leave this loop alone
     run = await begun(rig, version("charge"))
     async with Worker(rig.stores, version("charge", first="check", **options)):
         await rig.answer(run, "review", b"1")

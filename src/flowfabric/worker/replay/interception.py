@@ -31,18 +31,23 @@ async def with_timers(run: Attempt, handler: Awaitable[Value]) -> Value:
     loop = run.loop
     if not hasattr(loop, "flowfabric_timers"):
         for name in ("call_at", "call_later"):
-            setattr(loop, name, partial(_set_timer, getattr(loop, name)))
-        setattr(loop, "create_task", partial(_create_task, loop.create_task))  # noqa: B010 -- a method of its type
+            setattr(loop, name, partial(_set_timer, loop, getattr(loop, name)))
+        setattr(loop, "create_task", partial(_create_task, loop, loop.create_task))  # noqa: B010 -- a method
         setattr(loop, "flowfabric_timers", True)  # noqa: B010 -- no attribute of its type
     _ATTEMPT.set(run)
     return await handler
 
 
-def _create_task(
-    create: Callable[..., asyncio.Task[Any]], /, *args: Any, **options: Any
-) -> asyncio.Task[Any]:
+def _calling_attempt(loop: asyncio.AbstractEventLoop) -> Attempt | None:
+    """Return the attempt whose handler calls this loop. A thread inherits the variable, and may run another loop."""
     run = _ATTEMPT.get()
-    if run is None or run.ended or is_in_step():
+    return None if run is None or run.loop is not loop or run.ended or is_in_step() else run
+
+
+def _create_task(
+    loop: asyncio.AbstractEventLoop, create: Callable[..., asyncio.Task[Any]], /, *args: Any, **options: Any
+) -> asyncio.Task[Any]:
+    if (run := _calling_attempt(loop)) is None:
         return create(*args, **options)
     former = HANDLED.set(handled_error())
     try:
@@ -61,9 +66,10 @@ def _has_begun(run: Attempt) -> None:
     run.new_branches -= 1
 
 
-def _set_timer(schedule: Schedule, /, *args: Any, **options: Any) -> asyncio.TimerHandle:
-    run = _ATTEMPT.get()
-    if run is None or run.ended or is_in_step():
+def _set_timer(
+    loop: asyncio.AbstractEventLoop, schedule: Schedule, /, *args: Any, **options: Any
+) -> asyncio.TimerHandle:
+    if (run := _calling_attempt(loop)) is None:
         return schedule(*args, **options)
     site = site_of(traceback.walk_stack(sys._getframe(1)))  # pyright: ignore[reportPrivateUsage] -- documented
     if site is None:
