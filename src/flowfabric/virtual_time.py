@@ -7,6 +7,7 @@ threads are at work: the store's hold it up, and functions in threads take the t
 from __future__ import annotations
 
 import asyncio
+import math
 import selectors
 import threading
 import time
@@ -55,6 +56,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._idle: list[asyncio.Future[None]] = []
         self._waits = _Selector()
         super().__init__(self._waits)
+        self.slow_callback_duration = (
+            math.inf
+        )  # else debug mode takes a move of the clock for a slow callback
         self._sockets = len(self._waits.get_map())
         self._waits.pass_time = self._pass_time
         # Within this much of its instant a timer is due: after months, smaller parts of a second are lost.
