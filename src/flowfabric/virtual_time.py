@@ -56,9 +56,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._idle: list[asyncio.Future[None]] = []
         self._waits = _Selector()
         super().__init__(self._waits)
-        self.slow_callback_duration = (
-            math.inf
-        )  # else debug mode takes a move of the clock for a slow callback
+        self.slow_callback_duration = math.inf  # debug mode would count moves of the clock
         self._sockets = len(self._waits.get_map())
         self._waits.pass_time = self._pass_time
         # Within this much of its instant a timer is due: after months, smaller parts of a second are lost.
