@@ -178,16 +178,17 @@ $(VENV)/.dev: requirements/dev.txt pyproject.toml | $(PY)
 	@$(call install,$(PY),--no-deps --no-build-isolation --editable .)
 	@touch $(VENV)/.runtime $(VENV)/.stores $@
 
+# $(call environment,python): make the target's folder an environment with its lock and the checkout.
+define environment
+@echo 'installing $< into $(@D)'
+@$(1) -m venv --clear --without-pip $(@D)
+@$(call install,$(@D)/bin/python,--require-hashes -r $<)
+@$(call install,$(@D)/bin/python,--no-deps --no-build-isolation --editable .)
+@touch $@
+endef
+
 $(LOWEST)/.installed: requirements/lowest.txt | $(PY)
-	@echo 'installing the lowest versions into $(LOWEST)'
-	@$(PY) -m venv --clear --without-pip $(LOWEST)
-	@$(call install,$(LOWEST)/bin/python,--require-hashes -r requirements/lowest.txt)
-	@$(call install,$(LOWEST)/bin/python,--no-deps --no-build-isolation --editable .)
-	@touch $@
+	$(call environment,$(PY))
 
 $(NEWEST)/.installed: requirements/dev.txt | $(PY)
-	@echo 'installing into $(NEWEST)'
-	@$(NEWEST_PYTHON) -m venv --clear --without-pip $(NEWEST)
-	@$(call install,$(NEWEST)/bin/python,--require-hashes -r requirements/dev.txt)
-	@$(call install,$(NEWEST)/bin/python,--no-deps --no-build-isolation --editable .)
-	@touch $@
+	$(call environment,$(NEWEST_PYTHON))
