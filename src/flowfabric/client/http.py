@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar, cast
@@ -150,6 +150,7 @@ class HttpStores:
         """A FlowFabric server has answered at the URL."""
         self._capabilities: Capabilities | None = None
         self._learned_at: float = 0.0
+        self._first_answer: asyncio.Event | None = None
         self._minted: Iterator[ExecutionId] = iter(())
         """Ids for single creates, once the capabilities are known."""
         self._claims: dict[ClaimId | None, None] = {}
@@ -228,6 +229,19 @@ class HttpStores:
             return known
         return await self._learn(now + self._timeout_s)
 
+    async def _learn_first(self, deadline: float) -> Capabilities:
+        """Let a burst of first calls share one request. If that is slow or fails, each sends its own."""
+        if self._first_answer is None:
+            self._first_answer = asyncio.Event()
+            try:
+                return await self._learn(deadline)
+            finally:
+                self._first_answer.set()
+        with suppress(TimeoutError):
+            async with within(self._attempt_timeout_s / 10):
+                await self._first_answer.wait()
+        return self._capabilities or await self._learn(deadline)
+
     async def _learn(self, deadline: float) -> Capabilities:
         async def once(remaining_s: float) -> Capabilities:
             answer = await self._ask("/v1/capabilities", min(remaining_s, self._attempt_timeout_s))
@@ -262,10 +276,10 @@ class HttpStores:
         loop = asyncio.get_running_loop()
         begun = loop.time()
         if isinstance(command, FlowCreate) and command.flow_id is None:
-            known = self._capabilities or await self._learn(begun + self._timeout_s)
+            known = self._capabilities or await self._learn_first(begun + self._timeout_s)
             command = msgspec.structs.replace(command, flow_id=ids.mint_execution_id(known.partitions))
         if resend.lacks_id(command):
-            known = self._capabilities or await self._learn(begun + self._timeout_s)
+            known = self._capabilities or await self._learn_first(begun + self._timeout_s)
             command = resend.with_ids(command, known.partitions, self._minted)
         else:
             command = resend.with_ids(command)
