@@ -26,7 +26,7 @@ UPGRADE ?=
 LOWEST := build/lowest
 # Together they use every library that pyproject.toml names, for what older versions of it did otherwise. That old ones
 # warn of each other is no fault.
-LOWEST_TESTS := tests/worker/test_signature.py tests/worker/test_logs.py tests/cli/test_tool.py \
+LOWEST_TESTS := tests/worker/test_signature.py tests/worker/test_logs.py tests/worker/test_uvloop.py tests/cli/test_tool.py \
 	tests/client/test_http_stores.py tests/server/test_metrics.py tests/server/test_sign_on.py tests/telemetry \
 	tests/backends/postgres/test_urls.py tests/backends/valkey/wire/test_subscriber.py
 # Frameworks need newer versions of what the other extras accept as well, and are tested with their own lowest by all tests.
@@ -127,7 +127,7 @@ lock: $(VENV)/.runtime ## Make the hashed locks agree with pyproject.toml (UPGRA
 	$$uv --constraints requirements/dev.txt --group backend -o requirements/backend.txt; \
 	$$uv --constraints requirements/dev.txt --group stores -o requirements/stores.txt; \
 	$$uv --group peers -o requirements/peers.txt; \
-	$$uv --resolution lowest-direct $(LOWEST_EXTRAS:%=--extra %) --group backend --group tests pyproject.toml -o requirements/lowest.txt; \
+	$$uv --resolution lowest-direct $(LOWEST_EXTRAS:%=--extra %) --group backend --group tests --group uvloop pyproject.toml -o requirements/lowest.txt; \
 	echo 'renewed requirements/'
 
 clean: ## Remove .venv and everything generated

@@ -28,7 +28,7 @@ def install_signals(on_signal: Callable[[], None]) -> Callable[[], None]:
         except (NotImplementedError, RuntimeError, ValueError):  # not the main thread, or no such support
             continue
         # What a loop sets does nothing by itself: left behind, it would have the signal ignored.
-        installed[number] = None if former is signal.getsignal(number) else former
+        installed[number] = None if former == signal.getsignal(number) else former
     before = _forks.of_program
     _forks.of_program = {**installed, **before}
     unshield = shield_forks()

@@ -1,0 +1,48 @@
+"""Commands and workers run on uvloop where it is installed. Only `make lowest` installs it."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+
+import pytest
+
+from flowfabric import App, Client, Context
+from flowfabric.worker import Worker
+from tests.worker.rig import opened
+
+uvloop = pytest.importorskip("uvloop")
+app = App("fast")
+
+
+@app.task
+async def choose(ctx: Context) -> str:
+    try:
+        async with asyncio.timeout(0.01):
+            return await ctx.step("slow", asyncio.Event().wait)
+    except TimeoutError:
+        await ctx.sleep("nap", "50ms")
+        return "late" if ctx.is_resumed else "not started again"
+
+
+def test_a_time_limit_decides_as_before() -> None:
+    async def main() -> str:
+        async with opened() as (_, backend), Worker(backend, app):
+            run = await Client(backend).submit(choose)
+            return await run.result(timeout=20)
+
+    assert uvloop.run(main()) == "late"
+
+
+def test_a_worker_leaves_no_signal_ignored() -> None:
+    """uvloop does not reveal the program's own handler, so the signal gets its default action back."""
+
+    async def main() -> object:
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, print)
+        async with opened() as (_, backend):
+            worker = Worker(backend, app)
+            worker.request_stop()
+            await worker.run(handle_signals=True)
+        return signal.getsignal(signal.SIGTERM)
+
+    assert uvloop.run(main()) is signal.SIG_DFL
