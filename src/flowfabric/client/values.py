@@ -6,7 +6,12 @@ A `TypedDecoder` is built once per annotation, at decoration time, and refuses t
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from functools import partial
+from numbers import Integral
+from operator import index
 from pathlib import PurePath
 from typing import Any, Final, cast
 
@@ -19,6 +24,22 @@ from flowfabric.contract.errors import Misuse
 from flowfabric.payloads.files import has_files, with_files
 
 
+def _by_text(kind: Any, value: Any) -> Any:
+    return kind.fromisoformat(kind.isoformat(value))
+
+
+_TO_BASE_TYPE: Final[dict[type, Callable[[Any], Any]]] = {
+    str: lambda value: str.__str__(str(value)),  # `str` alone leaves Django's `SafeString` as it is
+    Integral: index,
+    float: float,
+    Decimal: Decimal,
+    bytes: bytes,
+    timedelta: timedelta.__pos__,
+    **{kind: partial(_by_text, kind) for kind in (datetime, date, time)},
+}
+"""msgspec takes none of their subclasses, such as those of NumPy, pandas, Pendulum and freezegun."""
+
+
 def _decode_hook(kind: type, value: Any) -> Any:
     if kind is object:
         return value
@@ -26,7 +47,7 @@ def _decode_hook(kind: type, value: Any) -> Any:
     if model is not None:
         return models.read(model, value)
     if isinstance(value, str):
-        return kind(value)
+        return kind.fromisoformat(value) if issubclass(kind, date) else kind(value)
     raise ValueError(f"Expected `str`, got `{type(value).__name__}`")
 
 
@@ -35,12 +56,26 @@ def _encode_hook(value: Any, *, whole: bool = False) -> Any:
         return msgspec.Raw(models.write(value, whole=whole))
     if isinstance(value, PurePath):
         return str(value)
-    for kind in (str, int, float):
-        if isinstance(value, kind):  # of a subclass
-            return kind(value)
-    raise TypeError(
-        f"{type(value).__name__} has no JSON form: use builtins, a dataclass, a msgspec Struct or a pydantic model"
-    )
+    convert = next((each for kind, each in _TO_BASE_TYPE.items() if isinstance(value, kind)), None)
+    if convert is None:
+        raise TypeError(
+            f"{type(value).__name__} has no JSON form: use builtins, a dataclass, a msgspec Struct or a pydantic model"
+        )
+    found = convert(value)
+    if whole and _has_changed(value, found):
+        raise TypeError(
+            f"this {type(value).__name__} would be stored as another value: convert it to {type(found).__name__} first"
+        )
+    return found
+
+
+def _has_changed(value: Any, found: Any) -> bool:
+    """Say whether a conversion has lost something, as of a masked text, of nanoseconds or of `pandas.NaT`."""
+    if (
+        getattr(found, "tzinfo", None) is not None
+    ):  # in an hour that comes twice, times of two zones are never equal
+        return bool(found.replace(tzinfo=None) != value.replace(tzinfo=None))
+    return isinstance(found, str | date | timedelta) and bool(found != value)
 
 
 _OTHER_VERSION: Final = re.compile(
@@ -146,7 +181,7 @@ def _foreign_type(annotation: Any) -> type | None:
         seen.add(id(node))
         if isinstance(node, msgspec_inspect.CustomType):
             kind = node.cls
-            if kind is not object and models.as_model(kind) is None and not issubclass(kind, PurePath):
+            if kind is not object and models.as_model(kind) is None and not issubclass(kind, PurePath | date):
                 return cast("type", kind)
         waiting.extend(_children(node))
     return None

@@ -30,6 +30,7 @@ from flowfabric.contract.flow_graph import member_id
 from flowfabric.contract.ids import ExecutionId, Kind
 from flowfabric.contract.manifest import Scope
 from flowfabric.contract.payloads import Payload
+from flowfabric.contract.plain_text import plain
 from flowfabric.contract.relations import pack_uuid, unpack_id
 from flowfabric.contract.schedule import (
     AT_TAG,
@@ -99,14 +100,20 @@ def put(
         raise ExecutionNotFound
     says = ScheduleDefinition(**{name: getattr(command, name) for name in _SAID})
     plan = plan_of(view, carrier)
-    for other in _other_names(view, registry, command, published) if published is not None else ():
-        plan = plan or _take_over(view, registry, carrier, command.name, other)
+    others = _other_names(view, registry, command, published) if published is not None else []
+    # Earlier versions stored a schedule that an enum's member names under its formatted name, `Task.REPORT`.
+    if (formatted := f"{command.name}") != command.name and plan_of(
+        view, view.get(carrier_id(registry_id, formatted))
+    ):
+        others.append(formatted)
+    for other in others:
+        plan = plan or _take_over(view, registry, carrier, plain(command.name), other)
         delete(view, registry_id, other)
     if plan is None:
         if ordered_names.count(view, registry) >= limits.SCHEDULES_MAX:
             raise ScheduleLimitExceeded(limit=limits.SCHEDULES_MAX)
         hide(view, registry)
-        ordered_names.add(view, registry, command.name)
+        ordered_names.add(view, registry, plain(command.name))
         plan = Plan(
             says=says, after_ms=now_ms, created_at_ms=now_ms, changed_at_ms=now_ms, set_by=command.actor
         )

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final, Literal
 
@@ -24,6 +24,7 @@ from flowfabric.parameters import signature_of
 from flowfabric.worker.attempt import Attempt, handled_error
 from flowfabric.worker.in_step import SCOPE
 from flowfabric.worker.journal import StoredJournal
+from flowfabric.worker.step_names import name_for_step
 from flowfabric.worker.step_records import is_budget_question, name_came, name_given_up, tried_name
 from flowfabric.worker.steps import Steps, instantly
 from flowfabric.worker.task_output import TaskLog
@@ -79,8 +80,14 @@ async def known_name(steps: Steps, name: str, formerly: Sequence[str] = ()) -> s
     return found
 
 
-def known_name_here(steps: Steps, name: str, formerly: Sequence[str]) -> str:
+def known_step(steps: Steps, name: str, formerly: Sequence[str]) -> Awaitable[str]:
+    """Do the same for a step's name as the handler gives it."""
+    return known_name(steps, name_for_step(steps, name), [name_for_step(steps, each) for each in formerly])
+
+
+def known_step_here(steps: Steps, name: str, formerly: Sequence[str]) -> str:
     """Do the same in the thread of a plain function, on the event loop only if the name may differ."""
+    name, formerly = name_for_step(steps, name), [name_for_step(steps, each) for each in formerly]
     kept = steps.journal.kept
     is_same = kept is not None and _name_in(steps, kept, name, formerly) == name
     return (

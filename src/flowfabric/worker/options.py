@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from flowfabric.client.rates import parse_rate
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.limit import KindQuota
+from flowfabric.contract.plain_text import plain
 from flowfabric.contract.policies import ExecutionPolicy, RetryPolicy
 
 Names = str | Iterable[str]
@@ -128,4 +129,4 @@ def _limit_fields(
 
 
 def _names(values: Names) -> tuple[str, ...]:
-    return (values,) if isinstance(values, str) else tuple(values)
+    return tuple(map(plain, (values,) if isinstance(values, str) else values))
