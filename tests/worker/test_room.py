@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
@@ -195,6 +196,23 @@ async def test_a_branch_that_waited_for_room_keeps_its_place(ff, how, amounts) -
         await run.approve(by="ada")
     assert await run.result() == [str(each) for each in amounts]
     assert sorted(paid) == sorted(map(str, amounts))
+
+
+@app.task(budget="tokens")
+async def reserves_in_time(ctx: Context) -> list[str]:
+    drafts = []
+    with suppress(TimeoutError):
+        async with asyncio.timeout(1e-6), ctx.reserve(tokens=40):
+            drafts.append(await ctx.step(ctx.unique_name("draft"), buy, ctx, "long"))
+    drafts.append(await ctx.step(ctx.unique_name("draft"), buy, ctx, "short"))
+    await ctx.sleep("rest", 1)
+    return drafts
+
+
+async def test_a_block_that_a_time_limit_cut_at_its_question_is_not_entered_later(ff) -> None:
+    run = await begin(ff, reserves_in_time, 30, "ask")
+    await Client(ff.backend).budgets.set("tokens", {"tokens": 500}, on_hard_limit="ask")
+    assert await run.result() == paid == ["short"]
 
 
 @app.task(budget="tokens")
