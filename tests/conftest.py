@@ -18,8 +18,8 @@ import tests.postgres.session
 import tests.valkey.servers
 import tests.valkey.session
 from flowfabric.backends import recent
-from flowfabric.contract.command import fields_of
 from flowfabric.contract.errors import Misuse
+from flowfabric.contract.field_types import fields_of
 from flowfabric.contract.operations import OPERATIONS
 from tests.valkey.servers import Cluster, Node
 

@@ -12,9 +12,9 @@ from typing import Final
 import msgspec
 
 from flowfabric.contract.backend import DISPENSABLE, Capabilities
-from flowfabric.contract.command import fields_of
 from flowfabric.contract.errors import FlowFabricError, MethodNotAllowed, RouteNotFound
 from flowfabric.contract.execution import ExecutionCreateMany
+from flowfabric.contract.field_types import fields_of
 from flowfabric.contract.flow import FlowCall, FlowCreate
 
 LEARN_AGAIN_S: Final = 60.0

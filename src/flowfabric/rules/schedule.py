@@ -26,11 +26,11 @@ from flowfabric.contract.errors import (
     ScheduleNotFound,
 )
 from flowfabric.contract.execution import ExecutionCreate
+from flowfabric.contract.field_types import plain
 from flowfabric.contract.flow_graph import member_id
 from flowfabric.contract.ids import ExecutionId, Kind
 from flowfabric.contract.manifest import Scope
 from flowfabric.contract.payloads import Payload
-from flowfabric.contract.plain_text import plain
 from flowfabric.contract.relations import pack_uuid, unpack_id
 from flowfabric.contract.schedule import (
     AT_TAG,

@@ -17,8 +17,8 @@ import msgspec
 
 from flowfabric.contract import ids
 from flowfabric.contract.audit import LOGIN, AuditEntry
-from flowfabric.contract.command import fields_of
 from flowfabric.contract.errors import FlowFabricError, Forbidden
+from flowfabric.contract.field_types import fields_of
 from flowfabric.contract.manifest import Kind, Operation, Scope
 from flowfabric.contract.payloads import Payload
 from flowfabric.server.access import Caller

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from flowfabric.client.rates import parse_rate
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.limit import KindQuota
-from flowfabric.contract.plain_text import plain
 from flowfabric.contract.policies import ExecutionPolicy, RetryPolicy
 
 Names = str | Iterable[str]
@@ -129,4 +128,4 @@ def _limit_fields(
 
 
 def _names(values: Names) -> tuple[str, ...]:
-    return tuple(map(plain, (values,) if isinstance(values, str) else values))
+    return (values,) if isinstance(values, str) else tuple(values)

@@ -42,7 +42,7 @@ def schedule_of(
         raise Misuse(f"{error.message}, and a schedule gives no arguments: give them defaults") from error
     try:
         made = TaskSchedule(
-            kind=task.defaults.kind,
+            kind=Kind(task.name),
             input=payload,
             expression=expression_of(schedule),
             timezone=named_zone(given.get("timezone", "UTC")),

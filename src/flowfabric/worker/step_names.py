@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from flowfabric.contract.plain_text import plain
+from flowfabric.contract.field_types import plain
 from flowfabric.contract.step import key_name
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.steps import Steps
