@@ -7,6 +7,7 @@ import importlib
 import sys
 import traceback
 from collections.abc import Iterable, Iterator
+from functools import cache
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
@@ -96,13 +97,18 @@ def _files_of_error(error: BaseException) -> Iterator[Path]:
 
 def _file_of(module: ModuleType) -> Path | None:
     file: Any = getattr(module, "__file__", None)
-    return Path(file).resolve() if isinstance(file, str) else None
+    return _resolved(file) if isinstance(file, str) else None
+
+
+@cache  # each reload looks at all modules twice, and an app may have imported many thousands
+def _resolved(file: str) -> Path:
+    return Path(file).resolve()
 
 
 def _belongs(path: Path, home: Path) -> bool:
     return (
         path.suffix == ".py"
-        and path.is_relative_to(home)
+        and path.parts[: len(home.parts)] == home.parts
         and not FOREIGN.intersection(path.relative_to(home).parts)
         and not path.is_relative_to(FLOWFABRIC)
     )
