@@ -15,6 +15,7 @@ from flowfabric.contract.execution import ExecutionCreate, ExecutionProgress
 from flowfabric.contract.field_types import converter_of, fields_of
 from flowfabric.contract.flow_graph import FlowMember
 from flowfabric.contract.operations import OPERATIONS
+from flowfabric.contract.payloads import Payload
 from flowfabric.contract.policies import ExecutionPolicy, FixedBackoff, RetryPolicy
 from flowfabric.contract.stream import FrameInput
 from tests.conformance.world import World
@@ -36,7 +37,7 @@ ODD = (
     {"a": 1.0},
 )
 RECORDS = sorted(
-    {ExecutionPolicy, FixedBackoff, RetryPolicy, FlowMember, FrameInput}
+    {ExecutionPolicy, FixedBackoff, RetryPolicy, FlowMember, FrameInput, Payload}
     | {each.command for each in OPERATIONS.values()},
     key=lambda kind: kind.__name__,
 )
@@ -78,8 +79,9 @@ async def test_numbers_are_stored_in_their_type(world: World) -> None:
         ({"idempotency_key": uuid4()}, "idempotency_key must be text, not UUID"),
         ({"tags": {"shop.order": 7}}, "tags.shop.order must be text, not 7"),
         ({"policy": {"retention_ms": 1}}, "policy must be ExecutionPolicy, not dict"),
+        ({"input": Payload("{}")}, "data must be bytes"),
     ],
-    ids=["priority", "key", "tag", "policy"],
+    ids=["priority", "key", "tag", "policy", "input"],
 )
 async def test_others_are_refused(world: World, fields: dict, message: str) -> None:
     with pytest.raises(InvalidInput, match=message):

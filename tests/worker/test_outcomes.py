@@ -170,7 +170,7 @@ async def test_bytes_go_in_and_out_as_they_are(backend: Backend, rig: Rig) -> No
         ("group", FailureClass.PERMANENT, "c", "(2 sub-exceptions): ValueError: x; ExceptionGroup: in", 1),
         ("speechless", FailureClass.TRANSIENT, "handler_error", "Speechless, which cannot say more", 2),
         ("delegating", FailureClass.TRANSIENT, "handler_error", "Delegating: no answer", 2),
-        ("odd category", FailureClass.TRANSIENT, "handler_error", "PermanentError, which cannot say more", 2),
+        ("odd category", FailureClass.PERMANENT, "404", "no", 1),
         ("odd", FailureClass.TRANSIENT, "handler_error", "ValueError: \\0\\ud800", 2),
     ],
 )

@@ -34,8 +34,8 @@ _ENUMS_STAY: Final = {
     "TaskSchedule": ("kind",),
 }
 """Stored ids and digests follow from the formatted text of these fields."""
-_SKIPPED: Final = ("AllOf", "AnyOf", "Fence", "Payload")
-"""Records that nest without a bound, or that are in nearly every command and have checks of their own."""
+_SKIPPED: Final = ("AllOf", "AnyOf", "Fence")
+"""Conditions nest without a bound, and a fence is only compared."""
 _ITEMS: Final = ("ExecutionCreate", "SignalDeliver")
 """In a batch, each of these is checked and refused by itself."""
 
@@ -99,7 +99,7 @@ def _conversion(annotation: Any) -> tuple[type | None, Convert]:
 
 
 def _refuse(value: object, field: str, wanted: str) -> NoReturn:
-    shown = ids.clip(repr(value)) if isinstance(value, str | int | float | None) else type(value).__name__
+    shown = ids.clip(repr(value)) if isinstance(value, int | float | None) else type(value).__name__
     raise InvalidInput(f"{field} must be {wanted}, not {shown}", field=field)
 
 
@@ -113,6 +113,11 @@ def _text(value: object, field: str) -> str:
 
 def _text_or_member(value: object, field: str) -> str:
     return value if isinstance(value, str) and isinstance(value, Enum) else _text(value, field)
+
+
+def _data(value: object, field: str) -> object:
+    is_buffer = isinstance(value, bytes | bytearray | memoryview | msgspec.Raw)
+    return value if is_buffer else _refuse(value, field, "bytes")
 
 
 def _number(value: Any, field: str) -> float:
@@ -132,7 +137,7 @@ def _truth(value: object, field: str) -> bool:
     return bool(value) if value in (None, 0, 1) else _refuse(value, field, "True or False")
 
 
-_OF_SCALARS: Final[dict[Any, Convert]] = {str: _text, int: _whole, float: _number, bool: _truth}
+_OF_SCALARS: Final[dict[Any, Convert]] = {str: _text, bytes: _data, int: _whole, float: _number, bool: _truth}
 
 
 def _word(words: tuple[Any, ...], value: object, field: str) -> Any:

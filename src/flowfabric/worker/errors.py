@@ -8,6 +8,7 @@ crash. `Paused` ends a run of a handler that waits.
 from __future__ import annotations
 
 import asyncio
+from enum import Enum
 from pathlib import PurePath
 from typing import ClassVar, Final, cast
 
@@ -168,9 +169,10 @@ def clip_message(text: str) -> str:
     return data[: limits.FAILURE_MESSAGE_BYTES_MAX - 3].decode("utf-8", "ignore") + "..."
 
 
-def clip_category(category: str) -> str:
-    """Make text storable as a failure category."""
-    data = category.replace("\x00", "\\0").encode("utf-8", "backslashreplace")
+def clip_category(category: object) -> str:
+    """Make text storable as a failure category. A status code or a member of an enum counts as its text."""
+    text = str(category.value if isinstance(category, Enum) else category or "")
+    data = text.replace("\x00", "\\0").encode("utf-8", "backslashreplace")
     return data[: limits.FAILURE_CATEGORY_LENGTH_MAX].decode("utf-8", "ignore") or HANDLER_ERROR
 
 
