@@ -6,7 +6,6 @@ import enum
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
-from numbers import Integral
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -216,10 +215,8 @@ def of_subclass(kind: type, *args, **options):
     return type("Own", (kind,), {})(*args, **options)
 
 
-@Integral.register
-class Int64:
-    def __index__(self) -> int:
-        return 3
+def of_numpy(name: str, value: object):
+    return type(name, (), {"__module__": "numpy", "item": lambda _: value})()
 
 
 TWICE = {"fold": 1, "tzinfo": ZoneInfo("Europe/Berlin")}
@@ -243,7 +240,8 @@ MADE = [
     [
         *((of_subclass(kind, *args, **options), kind(*args, **options)) for kind, args, options in MADE),
         (mark_safe("<b>"), "<b>"),
-        (Int64(), 3),
+        (of_numpy("int64", 3), 3),
+        (of_numpy("bool", True), True),
     ],
 )
 def test_values_are_stored_as_their_base_type(value, plain) -> None:

@@ -10,8 +10,6 @@ from collections.abc import Callable
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
-from numbers import Integral
-from operator import index
 from pathlib import PurePath
 from typing import Any, Final, cast
 
@@ -30,14 +28,14 @@ def _by_text(kind: Any, value: Any) -> Any:
 
 _TO_BASE_TYPE: Final[dict[type, Callable[[Any], Any]]] = {
     str: lambda value: str.__str__(str(value)),  # `str` alone leaves Django's `SafeString` as it is
-    Integral: index,
+    int: int,
     float: float,
     Decimal: Decimal,
     bytes: bytes,
     timedelta: timedelta.__pos__,
     **{kind: partial(_by_text, kind) for kind in (datetime, date, time)},
 }
-"""msgspec takes none of their subclasses, such as those of NumPy, pandas, Pendulum and freezegun."""
+"""msgspec takes none of their subclasses, such as those of pandas, Pendulum and freezegun."""
 
 
 def _decode_hook(kind: type, value: Any) -> Any:
@@ -56,7 +54,10 @@ def _encode_hook(value: Any, *, whole: bool = False) -> Any:
         return msgspec.Raw(models.write(value, whole=whole))
     if isinstance(value, PurePath):
         return str(value)
-    convert = next((each for kind, each in _TO_BASE_TYPE.items() if isinstance(value, kind)), None)
+    kind: type = value.__class__
+    if kind.__module__ == "numpy" and kind.__name__.startswith(("bool", "int", "uint", "float")):
+        return value.item()  # no array: a list would silently calculate otherwise
+    convert = next((each for base, each in _TO_BASE_TYPE.items() if issubclass(kind, base)), None)
     if convert is None:
         raise TypeError(
             f"{type(value).__name__} has no JSON form: use builtins, a dataclass, a msgspec Struct or a pydantic model"

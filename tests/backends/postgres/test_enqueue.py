@@ -359,7 +359,8 @@ async def test_the_wrong_function_for_a_connection_is_misuse(shop: PostgresBacke
     for other in (object(), place, sqlalchemy.create_engine("sqlite://")):
         with pytest.raises(Misuse, match="cannot enqueue"):
             flowfabric.enqueue_sync(other, ship, purchase=1)
-    with sqlalchemy.create_engine("sqlite://").connect() as elsewhere, pytest.raises(Misuse, match="sqlite"):
+    unpooled = sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool)
+    with unpooled.connect() as elsewhere, pytest.raises(Misuse, match="sqlite"):
         flowfabric.enqueue_sync(elsewhere, ship, purchase=1)
 
 
