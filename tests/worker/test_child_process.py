@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import subprocess
 import sys
 import time
@@ -121,6 +122,17 @@ async def test_a_handler_does_the_same_in_a_process_of_its_own(
     assert [frame.payload.data for frame in await rig.frames(execution_id)] == [b'{"word":"hallo"}'] * (
         1 + attempt
     )
+
+
+async def test_a_default_timeout_of_sockets_ends_no_process(backend: Backend, rig: Rig) -> None:
+    socket.setdefaulttimeout(30)
+    try:
+        async with Worker(backend, app):
+            result = await outcome(rig, await rig.submit(plain, word="hallo"))
+    finally:
+        socket.setdefaulttimeout(None)
+    assert isinstance(result, ResultCompleted)
+    assert result.attempt_index == 0
 
 
 async def test_a_handler_waits_and_tells_others_where_to_answer(
