@@ -116,7 +116,7 @@ def _text_or_member(value: object, field: str) -> str:
 
 
 def _data(value: object, field: str) -> object:
-    is_buffer = isinstance(value, bytes | bytearray | memoryview | msgspec.Raw)
+    is_buffer = issubclass(type(value), bytes | bytearray | memoryview | msgspec.Raw)
     return value if is_buffer else _refuse(value, field, "bytes")
 
 
