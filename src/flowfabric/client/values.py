@@ -72,9 +72,8 @@ def _encode_hook(value: Any, *, whole: bool = False) -> Any:
 
 def _has_changed(value: Any, found: Any) -> bool:
     """Say whether a conversion has lost something, as of a masked text, of nanoseconds or of `pandas.NaT`."""
-    if (
-        getattr(found, "tzinfo", None) is not None
-    ):  # in an hour that comes twice, times of two zones are never equal
+    if getattr(found, "tzinfo", None) is not None:
+        # In an hour that comes twice, times of two zones are never equal.
         return bool(found.replace(tzinfo=None) != value.replace(tzinfo=None))
     return isinstance(found, str | date | timedelta) and bool(found != value)
 

@@ -78,10 +78,7 @@ def _conversion(annotation: Any) -> tuple[type | None, Convert]:
     if origin in (typing.Union, types.UnionType):
         others = tuple(each for each in parts if each is not type(None))
         exact, convert = _conversion(others[0]) if len(others) == 1 else (None, partial(_record, others))
-        return (
-            exact,
-            lambda value, field: None if value is None and others != parts else convert(value, field),
-        )
+        return exact, convert if others == parts else partial(_optional, convert)
     if origin is tuple and isinstance(parts[0], type) and issubclass(parts[0], msgspec.Struct):
         is_batch = parts[0].__name__ in _ITEMS
         return (tuple, partial(_tuple, parts[0], _same)) if is_batch else (None, partial(_records, parts[0]))
@@ -105,6 +102,10 @@ def _refuse(value: object, field: str, wanted: str) -> NoReturn:
 
 def _same(value: Value, _: str) -> Value:
     return value
+
+
+def _optional(convert: Convert, value: object, field: str) -> object:
+    return None if value is None else convert(value, field)
 
 
 def _text(value: object, field: str) -> str:
@@ -145,7 +146,9 @@ def _word(words: tuple[Any, ...], value: object, field: str) -> Any:
 
 
 def _tuple(exact: type | None, convert: Convert, values: Any, field: str) -> tuple[Any, ...]:
-    if type(values) is not tuple and (isinstance(values, str) or not isinstance(values, Iterable)):
+    if values.__class__ is tuple and {exact}.issuperset(map(type, values)):
+        return values
+    if isinstance(values, str) or not isinstance(values, Iterable):
         _refuse(values, field, "several values")
     return tuple([each if type(each) is exact else convert(each, field) for each in cast("Any", values)])
 

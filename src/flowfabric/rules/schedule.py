@@ -101,10 +101,9 @@ def put(
     says = ScheduleDefinition(**{name: getattr(command, name) for name in _SAID})
     plan = plan_of(view, carrier)
     others = _other_names(view, registry, command, published) if published is not None else []
-    # Earlier versions stored a schedule that an enum's member names under its formatted name, `Task.REPORT`.
-    if (formatted := f"{command.name}") != command.name and plan_of(
-        view, view.get(carrier_id(registry_id, formatted))
-    ):
+    # Earlier versions stored a schedule named by a member of an enum as `Task.REPORT`.
+    formatted = f"{command.name}"
+    if formatted != command.name and plan_of(view, view.get(carrier_id(registry_id, formatted))):
         others.append(formatted)
     for other in others:
         plan = plan or _take_over(view, registry, carrier, plain(command.name), other)
