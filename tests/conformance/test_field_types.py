@@ -79,7 +79,7 @@ async def test_numbers_are_stored_in_their_type(world: World) -> None:
         ({"idempotency_key": uuid4()}, "idempotency_key must be text, not UUID"),
         ({"tags": {"shop.order": 7}}, "tags.shop.order must be text, not 7"),
         ({"policy": {"retention_ms": 1}}, "policy must be ExecutionPolicy, not dict"),
-        ({"input": Payload("{}")}, "data must be bytes"),
+        ({"input": Payload("{}")}, "data must be bytes, not str"),
     ],
     ids=["priority", "key", "tag", "policy", "input"],
 )

@@ -96,7 +96,8 @@ def _conversion(annotation: Any) -> tuple[type | None, Convert]:
 
 
 def _refuse(value: object, field: str, wanted: str) -> NoReturn:
-    shown = ids.clip(repr(value)) if isinstance(value, int | float | None) else type(value).__name__
+    is_shown = isinstance(value, str | int | float | None) and field != "data"  # a payload may be secret
+    shown = ids.clip(repr(value)) if is_shown else type(value).__name__
     raise InvalidInput(f"{field} must be {wanted}, not {shown}", field=field)
 
 
