@@ -111,6 +111,8 @@ async def check_sweep(cluster: Any, history: History) -> None:
     cut_off = (call for call in history.called("flow.call") if isinstance(call.reply, Exception))
     unsure |= {folder_of(call.command.execution_id) for call in cut_off}
     for info in runs:
+        if info.flow_id is None and (info.not_before_ms or 0) >= limits.LET_IN_UNTIL_MS:
+            continue  # a call was cut off before it let this run begin, and it never will
         run = {"execution_id": info.execution_id}
         reads = (
             backend.execution.read_context(ExecutionReadContext(**run)),
