@@ -77,7 +77,7 @@ async def test_calls_that_travel_together(proxy: CuttingProxy, client: Client) -
         runs = await asyncio.gather(*(client.submit("count", text="x" * 2_000) for _ in range(30)))
         assert len({run.id for run in runs}) == 30
         refused.append(len(proxy.refused))
-    assert 0 < refused[0] <= refused[-1] == refused[-2]
+    assert 0 < refused[0] < refused[-1] == refused[-2]
     assert proxy.seen.count("GET /v1/capabilities") == 1
     with pytest.raises(PayloadTooLarge, match=r"proxy .* 2\d{4} bytes"):
         await client.submit("count", text="x" * BODY_MAX)
