@@ -19,6 +19,7 @@ from msgspec import inspect as msgspec_inspect
 from flowfabric.client import models
 from flowfabric.contract import payloads
 from flowfabric.contract.errors import Misuse
+from flowfabric.contract.field_types import plain
 from flowfabric.payloads.files import has_files, with_files
 
 
@@ -27,7 +28,7 @@ def _by_text(kind: Any, value: Any) -> Any:
 
 
 _TO_BASE_TYPE: Final[dict[type, Callable[[Any], Any]]] = {
-    str: lambda value: str.__str__(str(value)),  # `str` alone leaves Django's `SafeString` as it is
+    str: lambda value: plain(str(value)),  # `str` alone leaves Django's `SafeString` as it is
     int: int,
     float: float,
     Decimal: Decimal,
