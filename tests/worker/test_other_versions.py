@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from flowfabric import Client
 from flowfabric.backends.clock import ManualClock
 from flowfabric.client.http import HttpStores
 from flowfabric.contract.backend import Stores
@@ -138,3 +139,43 @@ async def test_a_handler_that_waits_itself_is_resumed(tmp_path: Path) -> None:
             await world.advance(delay_ms)
             ended = await rig.result(execution_id)
     assert remind_v2.decode_result(ended.result) == "reminded ada bob"
+
+
+undone: list[str] = []
+
+
+async def refund() -> None:
+    undone.append("refund")
+
+
+@old.task(name="book")
+async def book_v1(to: str) -> None:
+    """Does not know `copy`."""
+
+
+@new.task(name="book")
+async def book_v2(ctx: Context, to: str, copy: str = "") -> None:
+    await ctx.undo("seat", lambda: undone.append(f"tell {copy}"))
+    await ctx.undo("pay", refund)
+    await ctx.wait_for_signal("confirmed")
+
+
+@pytest.mark.parametrize("comes", [True, False], ids=["the newer version comes", "it never comes"])
+async def test_an_undoing_waits_for_a_worker_that_knows_the_input(comes: bool, tmp_path: Path) -> None:
+    """Only the task knows its local function. Nothing is undone meanwhile, so the order holds."""
+    undone.clear()
+    async with opened("sqlite-memory", tmp_path, ManualClock()) as world:
+        rig = Rig(world.backend)
+        async with Worker(world.backend, new):
+            run = await rig.submit(book_v2, to="ada", copy="bob")
+            await rig.until_state(run, PublicState.SUSPENDED)
+        async with Worker(world.backend, old):
+            await Client(world.backend).run(run).cancel()
+            waiting = await rig.undoer(run, PublicState.DELAYED)
+        assert waiting.progress is not None and "`copy`" in (waiting.progress.message or "")
+        assert undone == []
+        await world.advance(2_000 if comes else PATIENCE_MS)
+        async with Worker(world.backend, new if comes else old):
+            ended = await rig.undoer(run, PublicState.COMPLETED if comes else PublicState.FAILED)
+    assert undone == (["refund", "tell bob"] if comes else ["refund"])
+    assert comes or (ended.failure is not None and "seat: the task has changed" in ended.failure.message)
