@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import asyncpg
 import psycopg
 import pytest
@@ -57,3 +59,16 @@ async def test_savepoints_and_failed_transactions(place: str) -> None:
         await connection.close()
         leases = await working.claim(backend, max_tasks=10)
         assert {lease.execution_id for lease in leases} == {kept.id, again.id}
+
+
+@pytest.mark.parametrize("factory", [psycopg.Cursor, psycopg.ClientCursor])
+async def test_the_settings_of_an_old_application(place: str, factory: type[psycopg.Cursor]) -> None:
+    """Its session reads backslashes and writes bytes in former ways. Each byte of the input arrives."""
+    text = "\\x41 \\\\ ' \" {NULL} é"
+    settings = "-c standard_conforming_strings=off -c bytea_output=escape -c default_transaction_isolation=serializable"
+    async with work.opened(place) as (backend,):
+        with psycopg.connect(place, cursor_factory=factory, options=settings) as line:
+            flowfabric.enqueue_sync(line, "k", text=text, tags={"shop.name": text})
+        (lease,) = await working.claim(backend)
+    assert lease.input is not None
+    assert (json.loads(lease.input.data), lease.tags["shop.name"]) == ({"text": text}, text)

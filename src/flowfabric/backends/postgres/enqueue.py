@@ -3,7 +3,7 @@
 Two statements: one asks what a create depends on, one creates. What to send and what the answers mean is written once,
 as a generator; how a statement is executed is all that differs between asyncpg, psycopg and SQLAlchemy, blocking or
 not. What must stay true: nothing here begins, commits or rolls back; a refusal comes before anything is written and
-leaves the transaction as it was; and parameters are plain text, numbers and bytes with their types said in the
+leaves the transaction as it was; and parameters are plain text and numbers with their types said in the
 statement, whatever codecs and row factories the application has set.
 """
 
@@ -41,7 +41,9 @@ _OUTLINE: Final = (
     "SELECT flow_partitions, now_ms, kind, defaults "
     "FROM {schema}.enqueue_outline(CAST({} AS text), CAST({} AS text[]))"
 )
-_TYPES: Final = [f"CAST({{}} AS {'text' if kind == 'uuid' else kind}[])" for kind in shapes.TYPES]
+_AS_TEXT: Final = {"uuid": "CAST({} AS text[])", "bytea": "CAST(CAST({} AS text[]) AS bytea[])"}
+"""Bytes go as hexadecimal text: without `standard_conforming_strings`, psycopg escapes an array of bytes twice."""
+_TYPES: Final = [_AS_TEXT.get(kind, f"CAST({{}} AS {kind}[])") for kind in shapes.TYPES]
 _CREATE: Final = (
     "SELECT at, code, message, details, status, execution_id, public_state, created_at_ms "
     "FROM {schema}.enqueue_create("
@@ -100,7 +102,12 @@ def _create_chunk(commands: Sequence[ExecutionCreate]) -> Steps[list[Outcome]]:
                 minted[at] = prepared.definition.execution_id
                 sent.append((at, prepared))
         if sent:
-            columns = shapes.columns_of([prepared for _, prepared in sent])
+            columns = [
+                [f"\\x{each.hex()}" for each in column] if kind == "bytea" else column
+                for kind, column in zip(
+                    shapes.TYPES, shapes.columns_of([call for _, call in sent]), strict=True
+                )
+            ]
             if not any(columns[-1]):
                 # A store of an earlier version does not know it.
                 columns.pop()
