@@ -68,7 +68,7 @@ class Leasing:
             taken[:] = [Loaded(loaded.definition, decision.record or loaded.record)]
             return decision
 
-        capped = await self._decided.decide(command.execution_id, take)
+        capped = await self._decided.answer(DecisionRequest(command.execution_id, command.attempt_id, take))
         if capped is not None:
             return capped
         attempt = taken[0].record.attempt

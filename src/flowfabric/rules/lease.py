@@ -341,7 +341,10 @@ def _grant_refusal(loaded: Loaded, command: LeaseGrant, lane_state: LaneState, n
 def claim_granted(
     loaded: Loaded, command: LeaseClaimGranted, *, lease_id: LeaseId, attempt_id: AttemptId, now_ms: int
 ) -> Decision[Any]:
-    """Use a grant. Without a reply in the decision, the lease is the one that `view` shows afterwards."""
+    """Use a grant. Without a reply in the decision, the lease is the one that `view` shows afterwards.
+
+    `loaded.former` is the superseded attempt that has the command's attempt id, if there is one.
+    """
     record = loaded.record
     phase = record.state.lifecycle_phase
     if record.state.ownership_state is OwnershipState.LEASED:
@@ -365,6 +368,10 @@ def claim_granted(
     given = record.grant
     if given is None or given.worker_id != command.worker_id:
         return fencing.refuse(InvalidClaimGrant())
+    is_latest = record.attempt is not None and record.attempt.attempt_id == command.attempt_id
+    if loaded.former is not None or (is_latest and _purpose_of(record) is not GrantPurpose.RESUME):
+        # A late copy of a call that has used an earlier grant.
+        return fencing.refuse(InvalidClaimGrant("an earlier attempt of the run has this attempt_id"))
     if given.expires_at_ms <= now_ms:
         return fencing.refuse(ClaimGrantExpired(expired_at_ms=given.expires_at_ms))
     wrong = _wrong_purpose(command.purpose, _purpose_of(record))

@@ -119,6 +119,21 @@ async def test_the_same_ids_again_get_the_same_lease(
     await world.refused(LeaseConflict, world.claim_granted(execution_id, "c", lease_id=LEASE_ID))
 
 
+@pytest.mark.parametrize("attempts_since", [0, 1])
+@pytest.mark.every_store
+async def test_a_late_copy_leaves_the_next_grant_alone(world: World, attempts_since: int) -> None:
+    """Its attempt has ended, and no second one gets that id."""
+    execution_id = await world.create()
+    await world.grant(execution_id)
+    ids = {"lease_id": LEASE_ID, "attempt_id": ATTEMPT_ID}
+    await world.lease.release((await world.claim_granted(execution_id, **ids)).lease)
+    for _ in range(attempts_since):
+        await world.lease.release(*await world.claim())
+    await world.grant(execution_id)
+    await world.refused(InvalidClaimGrant, world.claim_granted(execution_id, **ids))
+    assert (await world.claim_granted(execution_id)).lease.attempt_index == attempts_since + 1
+
+
 async def test_a_grant_is_used_once(world: World) -> None:
     """After the lease that a grant became has ended, the grant is gone.
 

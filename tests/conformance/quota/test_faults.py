@@ -290,6 +290,20 @@ async def test_the_book_is_away(world: World) -> None:
     assert len(leases) == CAP and {lease.execution_id for lease in leases} < set(limited)
 
 
+async def test_the_book_is_away_when_a_grant_is_used(local: World) -> None:
+    """The grant is gone by then, so the answer does not say that nothing has happened."""
+    await local.budget.create(budget_id="b", hard={"tokens": 60})
+    execution_id = await local.create(policy=LIMITED)
+    await local.grant(execution_id, "w")
+
+    async def fail() -> None:
+        raise Unavailable("the partition is away")
+
+    use = command("lease.claim_granted", execution_id, worker_id="w", worker_instance="w")
+    with pytest.raises(OutcomeUnknown, match="the grant was used"):
+        await Meddled(local.backend, fail).lease.claim_granted(use)
+
+
 @pytest.mark.parametrize("is_book_away", [False, True])
 async def test_a_failed_claim_is_answered_after_its_last_write(local: World, is_book_away: bool) -> None:
     """Else its repetition gets a lease that is about to be turned back."""
