@@ -19,15 +19,20 @@ def check_streams(outcome: Outcome, history: History) -> None:
     """A reader gets frames once and in order, and hears of each gap."""
     for note in history.notes["followed"]:
         places: dict[str, tuple[int, int]] = {}
+        cursor = ""
         for frame in note.frames if outcome.has_all_writes else ():
-            last = places.get(frame.execution_id or note.run, (0, 0))
-            place = frame.attempt_index, frame.sequence
+            writer = frame.execution_id or note.run
+            last, place = places.get(writer, (0, 0)), (frame.attempt_index, frame.sequence)
+            is_left_out = "~" in cursor and writer[-12:] not in cursor
+            if place <= last and is_left_out and outcome.was_rerun(writer):
+                last = 0, 0  # it comes again from its beginning: see docs/concepts/stream.md
+            cursor = frame.cursor
             expected = last[1] + 1 if frame.attempt_index == last[0] else 1
             if place <= last:
                 history.violate("a frame arrives twice or out of order", (last, place), note.run)
             elif frame.sequence != expected and not frame.after_gap:
                 history.violate("frames are missing without notice", (last, place), note.run)
-            places[frame.execution_id or note.run] = place
+            places[writer] = place
         run = outcome.runs.get(note.run)
         if note.end == "refused" and run is not None and outcome.has_all_writes:
             history.violate("a stream is refused", len(note.frames), note.run)
