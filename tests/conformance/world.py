@@ -369,7 +369,7 @@ class World:
         with pytest.raises(FlowFabricError) as caught:
             await call
         refusal = caught.value
-        assert type(refusal) is kind, repr(refusal)
+        assert type(refusal) is kind and refusal.message, repr(refusal)
         assert details.items() <= refusal.details.items(), refusal.details
         await self.see_no_change(before)
         return refusal
