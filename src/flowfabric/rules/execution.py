@@ -16,6 +16,7 @@ from flowfabric.contract.attempt import Failure
 from flowfabric.contract.creating import clamp_priority, lane_of, place
 from flowfabric.contract.errors import (
     ExecutionNotEligible,
+    ExecutionNotFound,
     ExecutionNotTerminal,
     FenceRequired,
     FlowAlreadyTerminal,
@@ -179,6 +180,9 @@ def replay(loaded: Loaded, command: ExecutionReplay, now_ms: int) -> Decision[Ex
                 "it was made for a workflow, call or schedule that broke off before it could begin"
             )
         )
+    if record.is_related and _is_due_to_go(record, now_ms):
+        # Timers that are due together are served in any order: its members may have gone before it.
+        return fencing.refuse(ExecutionNotFound("retention is removing this run", execution_id=execution_id))
     again = rerun(loaded, now_ms, command.actor)
     if again is None or again.record is None:
         return fencing.refuse(MaxReplaysExhausted(replay_count=record.replay_count))
@@ -400,6 +404,10 @@ def set_deadline(
     return Decision(reply=reply, record=changed)
 
 
+def _is_due_to_go(record: ExecutionRecord, now_ms: int) -> bool:
+    return record.retention_due_at_ms is not None and record.retention_due_at_ms <= now_ms
+
+
 def trim(
     loaded: Loaded, command: ExecutionTrim, now_ms: int, stream_expiries: Sequence[int] = ()
 ) -> Decision[ExecutionTrimmed]:
@@ -410,7 +418,7 @@ def trim(
     record = loaded.record
     execution_id = command.execution_id
     terminal = record.state.lifecycle_phase is LifecyclePhase.TERMINAL
-    if terminal and record.retention_due_at_ms is not None and record.retention_due_at_ms <= now_ms:
+    if terminal and _is_due_to_go(record, now_ms):
         return Decision(
             reply=ExecutionTrimmed(execution_id=execution_id, status="deleted"), delete="execution"
         )

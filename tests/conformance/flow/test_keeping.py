@@ -202,6 +202,20 @@ async def test_an_id_comes_again_while_a_member_is_kept(world: World) -> None:
         await world.flow.create(**same)
 
 
+async def test_no_rerun_while_retention_removes_a_workflow(world: World) -> None:
+    """Its members are due at the same time, and one of them may go first."""
+    flow = await flow_id(world)
+    members = (member("a", policy=SHORT), member("b", "a", policy=SHORT))
+    await world.flow.create(flow_id=flow, flow_kind="f", members=members, policy=SHORT)
+    await run(world, failing="b")
+    first = (await ids_of(world, flow))["a"]
+    world.clock.advance(1_000)
+    assert (await world.execution.trim(first)).status == "deleted"
+    with pytest.raises(ExecutionNotFound, match="retention is removing"):
+        await world.execution.replay(flow)
+    await world.advance(0)
+
+
 async def test_a_map_stays_as_long_as_its_failed_caller(world: World) -> None:
     """The rerun repeats only the members that have failed."""
     caller = await world.create(policy=policy(retention_ms=2 * MONTH_MS))
