@@ -69,6 +69,7 @@ async def watch_queues(cluster: Any) -> None:
                 fitting
                 and await _is_free(cluster.backend, info.execution_id)
                 and not await _awaits_silent_worker(cluster.backend, info)
+                and not await _awaits_its_track(cluster.backend, info, claims)
             ):
                 starts = History.current.counts[info.execution_id, "start"]
                 if info.kind.endswith("rated"):  # another run may take the room between two looks
@@ -116,6 +117,16 @@ async def _awaits_silent_worker(backend: Any, info: Any) -> bool:
     latest_ms = max((each.last_heartbeat_at_ms for each in workers), default=0)
     are_new = all(latest_ms - each.registered_at_ms < RECOVERY_MS for each in workers if each.alive)
     return are_new and not all(each.alive for each in workers)
+
+
+async def _awaits_its_track(backend: Any, info: Any, claims: list[Any]) -> bool:
+    """Whether a retired version's run may wait for a claim of another one, whose workers are busy or just killed."""
+    if info.version not in {each.version for each in History.current.requested("worker.retire_version")}:
+        return False
+    workers = (await backend.worker.list(WorkerList(namespace=info.namespace))).workers
+    others = {each.worker_instance for each in workers if each.alive and info.kind in each.kinds}
+    others = {each for each in others if version_of(each) != info.version}
+    return bool(others) and not any(each.command.worker_instance in others for each in claims)
 
 
 async def _is_free(backend: Any, run: str) -> bool:
