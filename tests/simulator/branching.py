@@ -66,7 +66,7 @@ class Branching:
         branches = [*map(self._start, item["items"])]
         try:
             return [await each for each in asyncio.as_completed(branches)]
-        except asyncio.CancelledError:
+        except (Exception, asyncio.CancelledError):  # `as_completed` cancels no branch
             self.note("leaves_behind")
             raise
 
