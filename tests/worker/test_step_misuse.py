@@ -80,6 +80,9 @@ async def one() -> int:
 
 WRONG: dict[str, tuple[Callable[[Any], Any], str]] = {
     "no text": (lambda ctx: ctx.step(7, one), "is text, not 7"),
+    "no text for an undo": (lambda ctx: ctx.undo(7, one), "is text, not 7"),
+    "no text for an inbox": (lambda ctx: ctx.inbox(7).get(), "is text, not 7"),
+    "no text to be numbered": (lambda ctx: ctx.step(ctx.unique_name(7), one), "is text, not 7"),
     "no name": (lambda ctx: ctx.step("", one), "is not empty"),
     "long name": (lambda ctx: ctx.sleep("x" * 513, "1h"), "name is at most 512 bytes"),
     "called": (lambda ctx: ctx.step("one", one()), "ctx.step('one', load, url) and not"),

@@ -25,7 +25,13 @@ from flowfabric.worker.attempt import Attempt, handled_error
 from flowfabric.worker.in_step import SCOPE
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.step_names import name_for_step
-from flowfabric.worker.step_records import is_budget_question, name_came, name_given_up, tried_name
+from flowfabric.worker.step_records import (
+    check_is_text,
+    is_budget_question,
+    name_came,
+    name_given_up,
+    tried_name,
+)
 from flowfabric.worker.steps import Steps, instantly
 from flowfabric.worker.task_output import TaskLog
 
@@ -120,6 +126,7 @@ def _name_in(steps: Steps, kept: StoredJournal, name: str, formerly: Sequence[st
 
 def unique_name(steps: Steps, name: str) -> str:
     """Return a name that is not used yet. Each step numbers its inner names by itself: later starts skip them."""
+    check_is_text(name)
     scope, kept = SCOPE.get(), steps.journal.kept
     if scope is None:
         found = steps.calls.take(name)
