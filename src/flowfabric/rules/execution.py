@@ -159,7 +159,7 @@ def replay(loaded: Loaded, command: ExecutionReplay, now_ms: int) -> Decision[Ex
     execution_id = loaded.definition.execution_id
     expected = command.expected_replay_count
     if expected is not None and record.replay_count != expected:
-        if record.replay_count == expected + 1:
+        if is_repeated_replay(record, command):
             return Decision(
                 reply=ExecutionReplayed(
                     execution_id=execution_id,
@@ -196,8 +196,26 @@ def replay(loaded: Loaded, command: ExecutionReplay, now_ms: int) -> Decision[Ex
         if isinstance(found, InvalidInput):
             return fencing.refuse(found)
         drop, put = found
-        again = replace(again, drop=drop, put=put)
+        events = tuple(replace(event, reason=_reason_of(command)) for event in again.events)
+        again = replace(again, drop=drop, put=put, events=events)
     return replace(again, reply=reply)
+
+
+def is_repeated_replay(record: ExecutionRecord, command: ExecutionReplay) -> bool:
+    """Say whether the count shows the one rerun that a command asks for. `check_same_replay` says if it is that."""
+    return record.replay_count - 1 == command.expected_replay_count
+
+
+def check_same_replay(history: Sequence[LeaseEvent], command: ExecutionReplay, replay_count: int) -> None:
+    """Refuse a repetition if the latest rerun began at another step: it was another caller's."""
+    latest = next((each for each in reversed(history) if each.name is LeaseEventName.REPLAY_INITIATED), None)
+    if latest is not None and latest.reason != _reason_of(command):
+        how = latest.reason or "without a step to begin at"
+        raise ExecutionNotEligible(f"it was rerun meanwhile, {how}", replay_count=replay_count)
+
+
+def _reason_of(command: ExecutionReplay) -> str | None:
+    return f"from step {command.from_step}" if command.from_step else None
 
 
 def _was_never_released(loaded: Loaded) -> bool:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from flowfabric.contract import limits
@@ -271,3 +273,17 @@ async def test_from_a_wait(world: World) -> None:
     assert ([each.name for each in found.steps], found.waitpoints, found.signals) == (["b"], (), ())
     again = await world.suspension.create_waitpoint(await world.claim_one(), key="a", about=payload("2"))
     assert again.token != before.token
+
+
+@pytest.mark.parametrize("first", ["", "a"])
+@pytest.mark.every_store
+async def test_the_rerun_of_another_caller_is_no_repetition(world: World, first: str) -> None:
+    """Both have seen the same count. The second one hears that its steps are not the ones that run again."""
+    lease = await world.leased()
+    await world.step.store(lease, steps=(StepDone(name="a"), StepDone(name="b")))
+    await world.execution.complete(lease)
+    rerun = partial(world.execution.replay, lease.execution_id, expected_replay_count=0)
+    done = await rerun(from_step=first)
+    assert await world.unchanged(rerun(from_step=first)) == done
+    for other in sorted({"", "a", "b"} - {first}):
+        await world.refused(ExecutionNotEligible, rerun(from_step=other), replay_count=1)
