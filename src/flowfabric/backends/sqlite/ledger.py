@@ -67,9 +67,6 @@ def _input_of_rule(
     transaction: Transaction, asked: DecisionRequest, found: Mapping[ExecutionId, Row]
 ) -> Loaded:
     """Return the rule's run with the others, and with the superseded attempt that its fence names."""
-    row = found[asked.execution_id]
-    loaded, latest = row.loaded, row.loaded.record.attempt
-    if asked.attempt_id is not None and (latest is None or latest.attempt_id != asked.attempt_id):
-        loaded = replace(loaded, former=rows.load_former(transaction, row.seq, asked.attempt_id))
+    loaded = rows.with_former(transaction, found[asked.execution_id], asked.attempt_id)
     others = {each: found[each].loaded for each in asked.beside if each in found}
     return replace(loaded, others=others) if others else loaded

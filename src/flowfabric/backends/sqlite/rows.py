@@ -125,6 +125,14 @@ def load_result(snapshot: Snapshot, seq: int) -> Payload | None:
     return None if found is None else Payload(found[1], found[0])
 
 
+def with_former(snapshot: Snapshot, row: Row, attempt_id: AttemptId | None) -> Loaded:
+    """Return a row's run, with the attempt of this id if that is a superseded one."""
+    latest = row.loaded.record.attempt
+    if attempt_id is None or (latest is not None and latest.attempt_id == attempt_id):
+        return row.loaded
+    return msgspec.structs.replace(row.loaded, former=load_former(snapshot, row.seq, attempt_id))
+
+
 def load_former(snapshot: Snapshot, seq: int, attempt_id: AttemptId) -> AttemptRecord | None:
     """Load a superseded attempt by its id."""
     found = snapshot.execute(_SQL["load_former"], (seq, attempt_id)).fetchone()
