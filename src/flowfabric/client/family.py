@@ -80,8 +80,8 @@ ReadFrames = Callable[[Relative, str | None, bool], AsyncGenerator[FrameT]]
 class _Cursor:
     """How far all streams have been read: to their ends, if those came before an instant, and up to which frames.
 
-    A reader that goes on here gets every frame. A run that was left out comes again from its beginning, unless it is
-    still ended: that is one that was rerun since, or one of very many that write at the same time.
+    A reader that goes on here gets every frame. Two kinds of runs come again from their beginning: an ended one that
+    was left out and rerun since, and some of very many that write at the same time.
     """
 
     def __init__(self, text: str | None, root: ExecutionId) -> None:
