@@ -76,6 +76,17 @@ async def test_a_signal_has_a_type(rig: Rig) -> None:
     assert "no Size: Expected `int`, got `str` - at `$.width`" in failed.message
 
 
+@app.task
+async def ask_for_a_lock(ctx: Context) -> None:
+    await ctx.wait_for_signal("lock", type=asyncio.Lock)
+
+
+async def test_a_type_that_no_signal_can_have_is_refused_before_the_wait(rig: Rig) -> None:
+    async with Worker(rig.stores, app):
+        failed = await rig.run(ask_for_a_lock)
+    assert "the type of 'lock': Lock cannot be decoded from JSON" in failed.message
+
+
 MODELS = """
 class Price:
     pass

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
 from functools import partial, reduce
 from types import FunctionType, UnionType
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 from weakref import WeakKeyDictionary
 
 from flowfabric.client.values import TypedDecoder, encode_json
@@ -26,8 +26,6 @@ _LOG: Final = log.get_logger("flowfabric.worker")
 _ANY: Final = TypedDecoder(Any, "what a step returns")
 _DECODERS: Final[WeakKeyDictionary[Any, TypedDecoder]] = WeakKeyDictionary()
 """By the functions of steps, which may hold on to much and are not kept alive."""
-
-Value = TypeVar("Value")
 
 
 def name_of(function: object) -> str:
@@ -55,20 +53,25 @@ def find_step_change(function: Callable[..., Any], value: object, decoded: objec
     return None if is_same else find_change(value, decoded, _decoder_of(function).annotation)
 
 
-def check_type(kind: object, about: object, signers: object) -> None:
-    """Refuse a type where a person decides: the value alone does not say whether it was approved."""
-    if kind is not None and (about is not None or signers is not None):
+def signal_decoder(name: str, kind: object, about: object, signers: object) -> TypedDecoder:
+    """Return the decoder of a wait's `type`, before the wait begins.
+
+    Raises: `Misuse` for a type that JSON cannot have, or where a person decides: a value does not say "approved".
+    """
+    if about is not None or signers is not None:
         raise Misuse(
             "a wait with `about` or `signers` is approved or rejected: it returns that, and takes no `type`"
         )
+    return TypedDecoder(kind, f"the type of {name!r}")
 
 
-def decode_signal(name: str, value: object, kind: type[Value]) -> Value:
+def decode_signal(name: str, value: object, decoder: TypedDecoder) -> Any:
     """Return a signal's value as a type. Raises `PermanentError` naming the field that is wrong."""
+    kind = decoder.annotation
     if kind is bytes and isinstance(value, bytes):
-        return cast("Value", value)
+        return value
     try:
-        return cast("Value", TypedDecoder(kind, f"the type of {name!r}").decode(encode_json(value)))
+        return decoder.decode(encode_json(value))
     except ValueError as error:
         raise PermanentError(
             f"what came for {name!r} is no {name_of(kind)}: {error}", category="signal_decode_error"
