@@ -27,7 +27,7 @@ def refusal(code: str, message: Any, details: Sequence[Any]) -> FlowFabricError:
     """Build the error that a returned code names; `details` are names and values in turn."""
     names = [text(name) for name in details[::2]]
     found = dict(zip(names, (_detail(value) for value in details[1::2]), strict=True))
-    return from_code(code, text(message) if message else None, found)
+    return from_code(code, text(message or ""), found)
 
 
 class Again(Exception):

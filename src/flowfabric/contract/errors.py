@@ -429,4 +429,4 @@ def from_code(code: str, message: str | None, details: Mapping[str, Detail] | No
     kind = BY_CODE.get(code)
     if kind is None:
         return Refused(message or code, code=code, **dict(details or {}))
-    return kind(message, **dict(details or {}))
+    return kind(message or None, **dict(details or {}))

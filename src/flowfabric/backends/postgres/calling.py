@@ -52,7 +52,7 @@ def refusal(code: str, message: str | None, details: str | None) -> Exception:
         found = _DECODE_DETAILS(details) if details is not None else {}
     except msgspec.MsgspecError as error:
         raise Corrupt(f"a function refused with details that cannot be read: {error}") from error
-    return from_code(code, message or None, found)
+    return from_code(code, message, found)
 
 
 class Calls:
