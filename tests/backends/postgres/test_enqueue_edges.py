@@ -72,3 +72,14 @@ async def test_the_settings_of_an_old_application(place: str, factory: type[psyc
         (lease,) = await working.claim(backend)
     assert lease.input is not None
     assert (json.loads(lease.input.data), lease.tags["shop.name"]) == ({"text": text}, text)
+
+
+async def test_a_session_without_nulls_in_arrays(place: str) -> None:
+    """The refusal leaves the transaction usable, and its advice works."""
+    async with work.opened(place) as (backend,):
+        with psycopg.connect(place, options="-c array_nulls=off") as line:
+            with pytest.raises(Misuse, match="SET LOCAL array_nulls = on"):
+                flowfabric.enqueue_sync(line, "k")
+            line.execute("SET LOCAL array_nulls = on")
+            enqueued = flowfabric.enqueue_sync(line, "k")
+        assert [lease.execution_id for lease in await working.claim(backend, max_tasks=2)] == [enqueued.id]

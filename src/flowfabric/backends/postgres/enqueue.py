@@ -38,9 +38,10 @@ _TRIES: Final = 8
 _FIRST_INPUT: Final = "first_input"
 """Among the details of a conflict: the input that the key was first used with, where this one may say the same."""
 _OUTLINE: Final = (
-    "SELECT flow_partitions, now_ms, kind, defaults "
+    "SELECT flow_partitions, now_ms, kind, defaults, (CAST({} AS text[]))[1] "
     "FROM {schema}.enqueue_outline(CAST({} AS text), CAST({} AS text[]))"
 )
+"""Its first parameter is an array of one NULL: with `array_nulls=off`, a driver that sends text makes that a word."""
 _AS_TEXT: Final = {"uuid": "CAST({} AS text[])", "bytea": "CAST(CAST({} AS text[]) AS bytea[])"}
 """Bytes go as hexadecimal text: without `standard_conforming_strings`, psycopg escapes an array of bytes twice."""
 _TYPES: Final = [_AS_TEXT.get(kind, f"CAST({{}} AS {kind}[])") for kind in shapes.TYPES]
@@ -61,13 +62,13 @@ Steps = Generator[Statement, Rows, Value]
 
 def now() -> Steps[int]:
     """Ask for the store's time."""
-    rows = yield _OUTLINE, ("", [""])
+    rows = yield _OUTLINE, ([None], "", [""])
     return int(_first(rows)[1])
 
 
 def partitions() -> Steps[PartitionCounts]:
     """Ask how many partitions the store has."""
-    rows = yield _OUTLINE, ("", [""])
+    rows = yield _OUTLINE, ([None], "", [""])
     return PartitionCounts(flow=int(_first(rows)[0]))
 
 
@@ -143,9 +144,9 @@ def _outline(
     retention_ms = limits.RETENTION_DEFAULT_MS
     for namespace in sorted({command.namespace for command in commands}):
         kinds = sorted({command.kind for command in commands if command.namespace == namespace})
-        rows = yield _OUTLINE, (namespace, ["", *kinds])
+        rows = yield _OUTLINE, ([None], namespace, ["", *kinds])
         counts = PartitionCounts(flow=int(_first(rows)[0]))
-        for _, _, kind, stored in rows:
+        for _, _, kind, stored, _ in rows:
             if stored is None:
                 continue
             found = shapes.published_of(bytes(stored))
@@ -160,6 +161,10 @@ def _outline(
 def _first(rows: Rows) -> Sequence[Any]:
     if not rows:
         raise Misuse("this schema holds no store: run `flowfabric migrate` on this database")
+    if rows[0][-1] is not None:
+        raise Misuse(
+            "this connection cannot send NULL in an array: run `SET LOCAL array_nulls = on` before enqueueing"
+        )
     return rows[0]
 
 
