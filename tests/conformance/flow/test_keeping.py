@@ -216,6 +216,30 @@ async def test_no_rerun_while_retention_removes_a_workflow(world: World) -> None
     await world.advance(0)
 
 
+@pytest.mark.parametrize("within", ["", "inner"])
+@pytest.mark.parametrize("is_member", [False, True])
+async def test_a_rerun_keeps_all_members_before_it_answers(world: World, within: str, is_member: bool) -> None:
+    """They are more than one decision reaches, and no timer is served until their former retention is over."""
+    flow = await flow_id(world)
+    inner = (member("inner", is_flow=True, policy=SHORT),) if within else ()
+    members = (member(f"m{number}", within=within, policy=SHORT) for number in range(100))
+    await world.flow.create(flow_id=flow, flow_kind="f", members=(*inner, *members), policy=SHORT)
+    parent = (await ids_of(world, flow))["inner"] if within else flow
+    ids = await ids_of(world, parent)
+    await world.advance(0)
+    leases = {lease.execution_id: lease for lease in await world.claim(max_tasks=100)}
+    last = leases.pop(ids["m99"])
+    for lease in leases.values():
+        await world.execution.complete(lease)
+    await world.execution.fail(last, failure_class=FailureClass.PERMANENT)
+    await world.advance(0)
+    await world.execution.replay(ids["m99"] if is_member else flow)
+    world.clock.advance(1_000)
+    assert {(await world.execution.trim(each)).status for each in ids.values()} == {"not_due"}
+    assert await run(world) == ["m99"]
+    assert await state(world, flow) == "completed"
+
+
 async def test_a_map_stays_as_long_as_its_failed_caller(world: World) -> None:
     """The rerun repeats only the members that have failed."""
     caller = await world.create(policy=policy(retention_ms=2 * MONTH_MS))
