@@ -42,6 +42,7 @@ def ask(server: PostgresServer, statement: str) -> str:
 def programs(folder: Path, *, version: str = "17.1", then: str = "exit 3", maker: str = "exit 0") -> Path:
     """Write programs called `postgres` and `initdb` into a folder that everybody can reach."""
     folder.mkdir(parents=True, exist_ok=True)
+    folder.chmod(0o755)
     for name, text in (
         ("postgres", VERSION.format(version=version, then=then)),
         ("initdb", f"#!/bin/sh\n{maker}\n"),

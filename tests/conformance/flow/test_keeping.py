@@ -218,7 +218,9 @@ async def test_no_rerun_while_retention_removes_a_workflow(world: World) -> None
 
 @pytest.mark.parametrize("within", ["", "inner"])
 @pytest.mark.parametrize("is_member", [False, True])
-async def test_a_rerun_keeps_all_members_before_it_answers(world: World, within: str, is_member: bool) -> None:
+async def test_a_rerun_keeps_all_members_before_it_answers(
+    world: World, within: str, is_member: bool
+) -> None:
     """They are more than one decision reaches, and no timer is served until their former retention is over."""
     flow = await flow_id(world)
     inner = (member("inner", is_flow=True, policy=SHORT),) if within else ()

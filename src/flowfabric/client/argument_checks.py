@@ -1,0 +1,43 @@
+"""Refusals of arguments that are easily taken for the right ones. Each message shows the right call."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from flowfabric.contract import ids
+from flowfabric.contract.errors import Misuse
+from flowfabric.contract.ids import ExecutionId
+
+
+def check_stores(stores: object, taker: str, instead: str) -> None:
+    """Refuse a URL or a client in the place of stores. The message names only its type: a URL may hold a password."""
+    if not hasattr(stores, "execution"):
+        raise Misuse(
+            f"{taker} takes stores, not {type(stores).__name__}: "
+            f"`async with flowfabric.connect(url) as ff:`, then {instead}"
+        )
+
+
+def run_id(value: object) -> ExecutionId:
+    """Return the argument of `Client.run` as an id. Refuses: `invalid_input` for other text."""
+    if not isinstance(value, str):
+        instead = (
+            "`submit(task, ...)` starts a task"
+            if hasattr(value, "encode_arguments")
+            else "that is the text of `run.id`"
+        )
+        raise Misuse(f"`run` takes the id of a run, not {type(value).__name__}: {instead}")
+    ids.parse_execution_id(value)
+    return ExecutionId(value)
+
+
+def argument_sets(arguments: Iterable[Any]) -> list[Mapping[str, Any]]:
+    """Return the arguments of many runs. `dict` would take a pair of two-letter texts for two named arguments."""
+    found = list(arguments)
+    for each in found:
+        if not hasattr(each, "keys"):
+            raise Misuse(
+                f'each run takes a dict of its arguments, as in [{{"order": 1}}], not {type(each).__name__}'
+            )
+    return found
