@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from datetime import UTC, date
 from pathlib import Path
 
 import pytest
 
 import flowfabric
-from flowfabric import App, BlockingClient, Client, Misuse
+from flowfabric import App, BlockingClient, Client, File, Misuse
 from flowfabric.worker import Worker
 
 URL = "postgresql://app:secret@db/app"
+ORDERS = [{"order": 1}, {"order": 2}]
 app = App("newcomer")
 
 
@@ -26,6 +28,8 @@ async def plain() -> None: ...
     [
         (lambda ff: app.flow(plain), "is no decorator"),
         (lambda ff: app.task("ship"), "@app.task(name='ship')"),
+        (lambda ff: app.task(retries=3, retry_on=[OSError])(plain), "categories, not classes"),
+        (lambda ff: ff.changes(names="done"), "'done' is none of"),
         (lambda ff: Client(URL), "flowfabric.connect(url)"),
         (lambda ff: BlockingClient(URL), "flowfabric.connect_sync(url)"),
         (lambda ff: flowfabric.connect(Path("work.db")), "a URL as text"),
@@ -41,6 +45,21 @@ async def plain() -> None: ...
         (lambda ff: ff.submit_many(ship, [1, 2]), "a dict of its arguments"),
         (lambda ff: ff.submit_many(ship, {"order": 1}), "a dict of its arguments"),
         (lambda ff: ff.submit_many("route", [("US", "DE")]), "a dict of its arguments"),
+        (lambda ff: ff.submit_many(ship, ORDERS, keys="ab"), "a key for each run"),
+        (lambda ff: ff.submit_many(ship, ORDERS, keys=[1, 2]), "a key is text"),
+        (lambda ff: ff.submit(app.workflow("all").add(ship, 1), tags=["urgent"]), 'tags={"shop.name"'),
+        (
+            lambda ff: ff.schedules.set(ship.using(tags=["urgent"]), "@daily", arguments=ORDERS[0]),
+            'tags={"shop.name"',
+        ),
+        (lambda ff: ff.schedules.set("report", "@daily", timezone=UTC), "timezone takes a name"),
+        (lambda ff: ff.budgets.set("openai", 100), "hard names each amount"),
+        (lambda ff: ff.budgets.set("openai", {"tokens": 100}, soft=0.8), "soft names each amount"),
+        (lambda ff: ff.budgets.set("openai", {"tokens": 100}, reset=None), "reset is a length of time"),
+        (lambda ff: ff.budgets.report("openai", 5), "usage names each amount"),
+        (lambda ff: anext(ff.list(created_from="2026-01-01")), "created_from is a datetime"),
+        (lambda ff: anext(ff.list(created_before=date(2026, 1, 1))), "created_before is a datetime"),
+        (lambda ff: File("report.pdf"), "File.at(path)"),
     ],
 )
 async def test_the_refusal_shows_the_right_call(mistake, advice: str) -> None:

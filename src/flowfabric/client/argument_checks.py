@@ -20,14 +20,14 @@ def check_stores(stores: object, taker: str, instead: str) -> None:
 
 
 def run_id(value: object) -> ExecutionId:
-    """Return the argument of `Client.run` as an id. Refuses: `invalid_input` for other text."""
+    """Return the argument of a client's method as an id. Refuses: `invalid_input` for other text."""
     if not isinstance(value, str):
         instead = (
             "`submit(task, ...)` starts a task"
             if hasattr(value, "encode_arguments")
             else "that is the text of `run.id`"
         )
-        raise Misuse(f"`run` takes the id of a run, not {type(value).__name__}: {instead}")
+        raise Misuse(f"this takes the id of a run, not {type(value).__name__}: {instead}")
     ids.parse_execution_id(value)
     return ExecutionId(value)
 
@@ -41,3 +41,33 @@ def argument_sets(arguments: Iterable[Any]) -> list[Mapping[str, Any]]:
                 f'each run takes a dict of its arguments, as in [{{"order": 1}}], not {type(each).__name__}'
             )
     return found
+
+
+def idempotency_keys(keys: Iterable[Any] | None, count: int) -> list[str | None]:
+    """Return a key or None for each of `count` runs."""
+    if isinstance(keys, str):
+        raise Misuse(f"keys takes a list with a key for each run, not one text: {keys!r}")
+    found: list[Any] = [None] * count if keys is None else list(keys)
+    if len(found) != count:
+        raise Misuse(f"{len(found)} keys for {count} sets of arguments: give one each, or None for none")
+    for key in found:
+        if key is not None and not isinstance(key, str):
+            raise Misuse(f'a key is text, as in f"order-{{number}}", not {key!r}')
+    return found
+
+
+def tags_of(tags: Any) -> dict[str, str]:
+    """Return tags as a dict."""
+    return _as_dict(tags, 'tags have names and values, as in tags={"shop.name": "north"}')
+
+
+def amounts_of(amounts: Any, option: str) -> dict[str, int]:
+    """Return the limits or the usage of a budget as a dict."""
+    return _as_dict(amounts, f'{option} names each amount, as in {{"tokens": 100}}')
+
+
+def _as_dict(value: Any, rule: str) -> dict[str, Any]:
+    try:
+        return dict(value or {})
+    except (TypeError, ValueError):
+        raise Misuse(f"{rule}, not {value!r}") from None

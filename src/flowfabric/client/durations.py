@@ -47,8 +47,10 @@ def _parse(text: str, field: str) -> float:
 def instant_ms(value: datetime, field: str) -> int:
     """Return a point in time as milliseconds since the epoch.
 
-    Raises: `Misuse` for a datetime without a time zone.
+    Raises: `Misuse` for anything but a datetime with a time zone.
     """
+    if not hasattr(value, "timestamp"):
+        raise Misuse(f"{field} is a datetime with a time zone, not {value!r}", field=field)
     if value.tzinfo is None:
         raise Misuse(
             f"{field} has no time zone: use datetime.now(timezone.utc) or .astimezone()", field=field

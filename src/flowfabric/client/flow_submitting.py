@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic
 
 import msgspec
 
+from flowfabric.client.argument_checks import tags_of
 from flowfabric.client.submittable import ResultT, ResultT_co, Submittable
 from flowfabric.contract import ids, limits
 from flowfabric.contract.errors import Refused
@@ -110,7 +111,7 @@ async def submit_whole(
         answer=part.name,
         policy=part.policy,
         priority=priority,
-        tags=dict(tags or {}),
+        tags=tags_of(tags),
     )
     created = await create(command)
     run = client.run(created.flow_id, part.task)

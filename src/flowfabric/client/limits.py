@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any, Literal
 
+from flowfabric.client.argument_checks import amounts_of
 from flowfabric.client.durations import Duration, milliseconds
 from flowfabric.client.rates import parse_rate
 from flowfabric.contract import limits
@@ -45,7 +46,7 @@ By = Literal["run", "spender", "task", "time", "value", "execution", "kind"]
 
 def reset_fields(reset: str | timedelta, timezone: str) -> dict[str, Any]:
     """Return when a budget is reset, as the contract takes it: so often, or by the clock of a time zone."""
-    if isinstance(reset, timedelta) or (text_ms(reset) is not None and not timezone):
+    if not isinstance(reset, str) or (text_ms(reset) is not None and not timezone):
         return {"reset_interval_ms": milliseconds(reset, "reset")}
     return {"resets": reset, "timezone": timezone} if reset or timezone else {}
 
@@ -81,8 +82,8 @@ class Budgets:
         fields: dict[str, Any] = {
             "budget_id": name,
             "namespace": self._namespace,
-            "hard": dict(hard or {}),
-            "soft": dict(soft or {}),
+            "hard": amounts_of(hard, "hard"),
+            "soft": amounts_of(soft, "soft"),
             "on_hard_limit": on_hard_limit,
             **reset_fields(reset, timezone),
         }
@@ -136,7 +137,7 @@ class Budgets:
             BudgetReportUsage(
                 budget_id=name,
                 namespace=self._namespace,
-                usage=dict(usage),
+                usage=amounts_of(usage, "usage"),
                 value=value,
                 spender=spender,
                 report_id=report_id,

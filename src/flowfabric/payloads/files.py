@@ -64,6 +64,10 @@ class File(msgspec.Struct, frozen=True):
 
     handle: Handle = msgspec.field(name=NAME)
 
+    def __post_init__(self) -> None:
+        if not isinstance(self.handle, Handle):  # pyright: ignore[reportUnnecessaryIsInstance] -- not all check types
+            raise Misuse("File.at(path) makes a file, and File(...) does not")
+
     @classmethod
     def at(cls, path: str | Path, type: str = "application/octet-stream") -> File:  # noqa: A002
         """Take a file of this machine, to be an argument, a result, or a part of them. It is read when they are sent.
