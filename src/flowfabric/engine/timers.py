@@ -58,6 +58,17 @@ def _lease_expire(backend: Backend, due: Due, outage_ended_at_ms: int | None) ->
     )
 
 
+def _settle(backend: Backend, due: Due, _: int | None) -> Awaitable[Any]:
+    return backend.execution.settle(ExecutionSettle(execution_id=_execution_of(due)))
+
+
+async def _trim(backend: Backend, due: Due, _: int | None) -> None:
+    """Only a run's earliest timer is due. So that of retention also serves the settling that it waits for."""
+    trimmed = await backend.execution.trim(ExecutionTrim(execution_id=_execution_of(due)))
+    if trimmed.status == "not_due":
+        await _settle(backend, due, None)
+
+
 DISPATCH: Final[Mapping[DueKind, Action]] = {
     DueKind.LEASE_EXPIRY: _lease_expire,
     DueKind.GRANT_EXPIRY: _lease_expire,
@@ -66,12 +77,8 @@ DISPATCH: Final[Mapping[DueKind, Action]] = {
     ),
     DueKind.ATTEMPT_TIMEOUT: _expire(ExpireReason.ATTEMPT_TIMEOUT),
     DueKind.EXECUTION_DEADLINE: _expire(ExpireReason.EXECUTION_DEADLINE),
-    DueKind.RETENTION: lambda backend, due, _: backend.execution.trim(
-        ExecutionTrim(execution_id=_execution_of(due))
-    ),
-    DueKind.SETTLE: lambda backend, due, _: backend.execution.settle(
-        ExecutionSettle(execution_id=_execution_of(due))
-    ),
+    DueKind.RETENTION: _trim,
+    DueKind.SETTLE: _settle,
     DueKind.WORKER_LIVENESS: _worker_expire,
 }
 """The operation that serves each kind of timer."""

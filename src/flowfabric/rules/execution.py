@@ -431,12 +431,14 @@ def trim(
 ) -> Decision[ExecutionTrimmed]:
     """Delete what retention says: the finished execution, its frames, or the frames of lossy streams that expired.
 
+    A run stays while its end has to be settled: its parent, its members or its undoing would wait for ever.
     `stream_expiries` holds `expires_at_ms` of each of its streams that has one.
     """
     record = loaded.record
     execution_id = command.execution_id
     terminal = record.state.lifecycle_phase is LifecyclePhase.TERMINAL
-    if terminal and _is_due_to_go(record, now_ms):
+    is_settled = record.settle_at_ms is None or record.settle_at_ms > now_ms
+    if terminal and is_settled and _is_due_to_go(record, now_ms):
         return Decision(
             reply=ExecutionTrimmed(execution_id=execution_id, status="deleted"), delete="execution"
         )

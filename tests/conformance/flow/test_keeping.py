@@ -5,10 +5,11 @@ from __future__ import annotations
 import pytest
 
 from flowfabric.contract.errors import ExecutionNotFound, IdempotencyConflict
+from flowfabric.contract.policies import StreamPolicy, TimeoutPolicy
 from flowfabric.contract.relations import UNDOES_TAG
 from flowfabric.contract.states import FailureClass, PublicState
 from tests.conformance.flow.building import flow_id, ids_of, member, run, state
-from tests.conformance.world import World, policy
+from tests.conformance.world import World, frame, policy
 
 SHORT = policy(retention_ms=1_000)
 MONTH_MS = 30 * 86_400_000
@@ -240,6 +241,45 @@ async def test_a_rerun_keeps_all_members_before_it_answers(
     assert {(await world.execution.trim(each)).status for each in ids.values()} == {"not_due"}
     assert await run(world) == ["m99"]
     assert await state(world, flow) == "completed"
+
+
+AT_ONCE = policy(retention_ms=0)
+
+
+@pytest.mark.every_store
+@pytest.mark.parametrize(("retention_ms", "frames_ms"), [(0, None), (1_000, 0)])
+async def test_retention_waits_until_an_end_is_settled(
+    world: World, retention_ms: int, frames_ms: int | None
+) -> None:
+    """The timer of retention comes first where both are due at one instant."""
+    flow = await flow_id(world)
+    brief = policy(
+        retention_ms=retention_ms,
+        stream_policy=StreamPolicy(retention_ttl_ms=frames_ms),
+        timeout_policy=TimeoutPolicy(execution_deadline_ms=10),
+    )
+    members = (member("late", policy=brief), member("b", "late", takes_failures=True))
+    await world.flow.create(flow_id=flow, flow_kind="f", members=members)
+    late = (await ids_of(world, flow))["late"]
+    await world.stream.append(await world.claim_one(), frames=(frame(1),))
+    world.clock.advance(10)
+    await world.execution.expire(late, reason="execution_deadline")
+    await world.advance(1_000)
+    assert await run(world) == ["b"]
+    assert await state(world, flow) == "completed"
+
+
+@pytest.mark.every_store
+async def test_a_workflow_stays_until_it_has_released_all_members(world: World) -> None:
+    """They are more than one decision reaches, and are kept for ever until then."""
+    flow = await flow_id(world)
+    members = tuple(member(f"m{number}", policy=AT_ONCE) for number in range(100))
+    await world.flow.create(flow_id=flow, flow_kind="f", members=members, policy=AT_ONCE)
+    await world.advance(0)
+    for lease in await world.claim(max_tasks=100):
+        await world.execution.complete(lease)
+    await world.advance(0)
+    assert await world.pages("execution.list", "executions") == []
 
 
 async def test_a_map_stays_as_long_as_its_failed_caller(world: World) -> None:

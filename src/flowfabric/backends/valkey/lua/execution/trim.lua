@@ -16,7 +16,8 @@ local r = opened(uuid, fields[1], fields[2], '')
 now = since(r, now)
 local terminal = S.phase[r.vector] == 'terminal'
 local what
-if terminal and r.retention_due_at_ms and r.retention_due_at_ms <= now then
+local is_settled = not r.settle_at_ms or r.settle_at_ms > now
+if terminal and is_settled and r.retention_due_at_ms and r.retention_due_at_ms <= now then
   what = 'execution'
 elseif terminal and r.frames_trim_at_ms and r.frames_trim_at_ms <= now then
   what = 'frames'

@@ -18,6 +18,7 @@ DECLARE
     v_left integer := 20000;
     v_done bigint[];
     v_ids uuid[];
+    v_goes boolean;
     was ff.execution;
     r ff.execution;
     dropped record;
@@ -30,6 +31,7 @@ BEGIN
             ) g
             WHERE e.id = g.id AND e.partition = g.partition AND e.vector IN (@TERMINAL@)
                 AND e.retention_due_at_ms <= greatest(v_now, e.last_mutation_at_ms)
+                AND (e.settle_at_ms IS NULL OR e.settle_at_ms > greatest(v_now, e.last_mutation_at_ms))
                 AND NOT EXISTS (
                     SELECT FROM ff.stream s
                         WHERE s.seq = e.seq AND s.durable_kept + s.summary_kept + s.best_effort_kept > 0
@@ -87,12 +89,13 @@ BEGIN
         END IF;
         r := was;
         v_now := greatest(ff.now_ms(), was.last_mutation_at_ms);
+        v_goes := was.retention_due_at_ms <= v_now AND (was.settle_at_ms IS NULL OR was.settle_at_ms > v_now);
         IF v_left <= 0 THEN
             status := 'more';
-        ELSIF was.vector IN (@TERMINAL@) AND least(was.retention_due_at_ms, was.frames_trim_at_ms) <= v_now THEN
+        ELSIF was.vector IN (@TERMINAL@) AND (v_goes OR was.frames_trim_at_ms <= v_now) THEN
             dropped := ff._drop_frames(was.seq, NULL, v_left);
             v_left := v_left - dropped.dropped;
-            IF NOT dropped.is_done OR was.retention_due_at_ms <= v_now THEN
+            IF NOT dropped.is_done OR v_goes THEN
                 status := 'more'; -- without frames it goes as most do
             ELSE
                 r.frames_trim_at_ms := NULL;
