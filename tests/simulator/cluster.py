@@ -26,7 +26,7 @@ from tests.simulator.loop import Loop, Process, pause
 from tests.simulator.machine import Machine
 from tests.simulator.network import Network, Stores
 from tests.simulator.payloads import Payloads
-from tests.simulator.store import Store
+from tests.simulator.store import RETENTION_MS, Store
 
 WORKERS = 3
 """Workers of the default namespace; each other namespace has one."""
@@ -39,7 +39,9 @@ class Cluster:
 
     def __init__(self, seed: str, url: str | None, namespaces: Sequence[str], setup: dict[str, Any]) -> None:
         self.url = url
-        self.store = Store(seed, is_shared="shared" in setup)
+        self.store = Store(
+            seed, is_shared="shared" in setup, retention_ms=setup.get("retention_ms", RETENTION_MS)
+        )
         self.network = Network(seed)
         self.payloads = Payloads(setup)
         self.namespaces = namespaces

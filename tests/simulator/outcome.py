@@ -58,7 +58,8 @@ class Run:
 
 
 class Outcome:
-    def __init__(self, history: History, *, has_own_clock: bool) -> None:
+    def __init__(self, history: History, *, has_own_clock: bool, retention_ms: int) -> None:
+        self.retention_ms = retention_ms
         self.runs: dict[str, Run] = {}
         """Without those that retention has removed."""
         self.budgets: list[tuple[str, Any]] = []
@@ -195,7 +196,8 @@ async def _summaries(backend: Any, run: str, attempts: int) -> dict[int, Any]:
 
 
 async def read_outcome(cluster: Any, history: History) -> Outcome:
-    backend, outcome = with_codec(cluster.backend), Outcome(history, has_own_clock=bool(cluster.url))
+    backend = with_codec(cluster.backend)
+    outcome = Outcome(history, has_own_clock=bool(cluster.url), retention_ms=cluster.store.retention_ms)
     streamed, logged, written = (
         {note.run for note in history.notes[event]} for event in ("streamed", "logged", "writing")
     )

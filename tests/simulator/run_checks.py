@@ -17,7 +17,6 @@ from tests.simulator.history import History
 from tests.simulator.limit_checks import lease_span
 from tests.simulator.loop import now
 from tests.simulator.outcome import NEVER, Outcome
-from tests.simulator.store import RETENTION_MS
 from tests.simulator.task_checks import is_calm, was_tidied_in_a_drain
 from tests.simulator.tasks import OPTIONS
 
@@ -27,7 +26,7 @@ def check_submissions(outcome: Outcome, history: History) -> None:
     by_key = defaultdict(set)
     for note in history.notes["submitted"]:
         run = outcome.runs.get(note.run)
-        is_kept = outcome.has_all_writes and note.kind != "brief" and now() < RETENTION_MS / 2_000
+        is_kept = outcome.has_all_writes and note.kind != "brief" and now() < outcome.retention_ms / 2_000
         if is_kept and run is None:
             history.violate("an acknowledged run is gone", note, note.run)
         if run is not None and run.info.namespace != note.namespace:

@@ -134,7 +134,15 @@ def _draw(seed: str) -> list[Event]:
         *_relays(seed, events),
         *_sagas(seed),
         *_ambush(seed),
+        *_brief_retention(seed),
     ]
+
+
+def _brief_retention(seed: str) -> list[Event]:
+    """Have the store remove runs as they end. Checks of a run's records then have little to look at."""
+    chance = random.Random(f"{seed}/retention")
+    setup = {"act": "set_up", "retention_ms": chance.choice([0, 0, 1, 1_000])}
+    return [setup] * (chance.random() < 0.08)
 
 
 def _ambush(seed: str) -> list[Event]:

@@ -33,7 +33,8 @@ TARGET = opening.parse_url("sqlite:///:memory:")
 class Store:
     """The database, and the faults that are in effect."""
 
-    def __init__(self, seed: str, *, is_shared: bool) -> None:
+    def __init__(self, seed: str, *, is_shared: bool, retention_ms: int) -> None:
+        self.retention_ms = retention_ms
         self.connection, self._header = opening.open_writer(TARGET, None, int(EPOCH_S * 1_000))
         self.random = random.Random(f"{seed}/store")
         self.version = 0
@@ -64,7 +65,13 @@ class Store:
         sqlite_backend.Writer = partial(_Writer, self, has_faults)
         sqlite_backend.SqliteLedger = self._share if self._is_shared and has_faults else SqliteLedger
         backend = sqlite_backend.SqliteBackend(
-            TARGET, None, self.connection, SystemClock(), self._header.partitions, RETENTION_MS, REFUSE_BYTES
+            TARGET,
+            None,
+            self.connection,
+            SystemClock(),
+            self._header.partitions,
+            self.retention_ms,
+            REFUSE_BYTES,
         )
         if has_faults:
             process = PROCESS.get()
