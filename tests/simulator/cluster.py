@@ -76,7 +76,7 @@ class Cluster:
 
     async def _open_store(self) -> Any:
         if self.url:
-            return await backends.connect(self.url)
+            return await backends.connect(self.url, retention_ms=self.setup.get("retention_ms"))
         backend = self.store.open()
         lateness.watch_timers(backend, self.store)
         return backend
