@@ -16,6 +16,7 @@ local r = opened(uuid, fields[1], fields[2], '')
 now = since(r, now)
 local terminal = S.phase[r.vector] == 'terminal'
 local what
+-- A run stays until its end is settled, as `trim` in rules/execution.py says.
 local is_settled = not r.settle_at_ms or r.settle_at_ms > now
 if terminal and is_settled and r.retention_due_at_ms and r.retention_due_at_ms <= now then
   what = 'execution'

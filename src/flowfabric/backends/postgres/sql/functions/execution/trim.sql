@@ -3,7 +3,7 @@
 -- Refuses: execution_not_found
 -- Also touches: everything that belongs to the execution. Finished executions without frames, which most are, go with one
 -- statement for all. Frames go step by step, without waiting out of turn, and before their execution, so that what is left
--- in between is right.
+-- in between is right. A run stays until its end is settled, as `trim` in rules/execution.py says.
 CREATE FUNCTION ff.execution_trim(p_partitions integer[], p_ids uuid[])
 RETURNS TABLE (at integer, code text, message text, details jsonb, status text)
 LANGUAGE plpgsql
