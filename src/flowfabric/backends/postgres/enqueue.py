@@ -62,14 +62,14 @@ Steps = Generator[Statement, Rows, Value]
 
 def now() -> Steps[int]:
     """Ask for the store's time."""
-    rows = yield _OUTLINE, ([None], "", [""])
-    return int(_first(rows)[1])
+    rows = yield from _read_outline()
+    return int(rows[0][1])
 
 
 def partitions() -> Steps[PartitionCounts]:
     """Ask how many partitions the store has."""
-    rows = yield _OUTLINE, ([None], "", [""])
-    return PartitionCounts(flow=int(_first(rows)[0]))
+    rows = yield from _read_outline()
+    return PartitionCounts(flow=int(rows[0][0]))
 
 
 def create_many(commands: Sequence[ExecutionCreate]) -> Steps[list[Outcome]]:
@@ -144,8 +144,8 @@ def _outline(
     retention_ms = limits.RETENTION_DEFAULT_MS
     for namespace in sorted({command.namespace for command in commands}):
         kinds = sorted({command.kind for command in commands if command.namespace == namespace})
-        rows = yield _OUTLINE, ([None], namespace, ["", *kinds])
-        counts = PartitionCounts(flow=int(_first(rows)[0]))
+        rows = yield from _read_outline(namespace, kinds)
+        counts = PartitionCounts(flow=int(rows[0][0]))
         for _, _, kind, stored, _ in rows:
             if stored is None:
                 continue
@@ -158,14 +158,16 @@ def _outline(
     return counts, published, retention_ms
 
 
-def _first(rows: Rows) -> Sequence[Any]:
+def _read_outline(namespace: str = "", kinds: Sequence[str] = ()) -> Steps[Rows]:
+    """Read the rows of the store and of published tasks. Raises: `Misuse` where nothing can be enqueued."""
+    rows = yield _OUTLINE, ([None], namespace, ["", *kinds])
     if not rows:
         raise Misuse("this schema holds no store: run `flowfabric migrate` on this database")
     if rows[0][-1] is not None:
         raise Misuse(
             "this connection cannot send NULL in an array: run `SET LOCAL array_nulls = on` before enqueueing"
         )
-    return rows[0]
+    return rows
 
 
 # How it is said -------------------------------------------------------------------------------------------------------
