@@ -36,7 +36,7 @@ class LabRun:
     def result(self) -> Any:
         """Skip retries and sleeps, and return the result, or raise how the run ended.
 
-        Raises: `StillWaiting` when the run, or one that it has called, waits for somebody.
+        Raises: `StillWaiting` when the run, or one that it has called, waits for an answer, a worker or a higher limit.
         """
         __tracebackhide__ = True
         return self._read(self._result(self._run))
