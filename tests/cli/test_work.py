@@ -23,7 +23,7 @@ from flowfabric.cli.submitting import say_if_unknown
 from flowfabric.contract import limits
 from flowfabric.contract.errors import OutcomeUnknown, Unavailable
 from tests.cli.running import Dev, answer, environment, flowfabric
-from tests.client.cutting import Cut, cutting
+from tests.client.cutting import Cut, cutting, hurry
 from tests.proxy import until
 
 
@@ -126,15 +126,20 @@ async def test_a_time_limit_is_the_commands_own(running: Dev, monkeypatch: pytes
     upstream = urlsplit(running.url).port
     assert upstream is not None
     async with cutting(upstream) as proxy:
-        client = await sdk.connect(proxy.url, timeout_s=0.2)
-        run = await client.submit("sleep", seconds=0.1)
+        client = await sdk.connect(proxy.url)
+        run = await client.submit("sleep", seconds=0, lane="unserved")
         waiting = asyncio.create_task(finish(Session(), client, run.id, "30s", quiet=True))
         await until(lambda: proxy.count("/result") > 1, "the first look to be over")
+        hurry(client.stores, 0.2)
+        looks = proxy.count("/result")
+        await until(lambda: proxy.count("/result") > looks + 1, "a look with the short deadline")
         port = proxy.port
     done, _ = await asyncio.wait({waiting}, timeout=1)
     assert not done
-    async with cutting(upstream, port):
-        assert await waiting == 0
+    async with cutting(upstream, port), sdk.connect(running.url) as direct:
+        await direct.run(run.id).cancel("it is back")
+        with pytest.raises(sdk.TaskCancelled, match="it is back"):
+            await waiting
     await client.close()
 
 
@@ -146,8 +151,9 @@ async def test_who_gives_up_on_a_server_is_told_how_to_go_on(
     upstream = urlsplit(running.url).port
     assert upstream is not None
     async with cutting(upstream) as proxy:
-        client = await sdk.connect(proxy.url, timeout_s=1)
+        client = await sdk.connect(proxy.url)
         run = await client.submit("sleep", seconds=4)
+        hurry(client.stores, 1)
         waiting = asyncio.create_task(finish(Session(), client, run.id, None))
         following = asyncio.create_task(follow(Session(), client, run.id, None))
         await until(lambda: proxy.count("/result") > 1, "the first look to be over")

@@ -17,6 +17,7 @@ from enum import Enum, auto
 from unittest import mock
 
 from flowfabric.client import resend
+from flowfabric.client.http import HttpStores
 
 _BUSY_BODY = b'{"error":{"code":"unavailable","message":"busy","retryable":true,"details":{}}}'
 BUSY = (
@@ -161,6 +162,11 @@ class CuttingProxy:
             # Until the other side has had enough.
             await up_reader.read()
         return False
+
+
+def hurry(stores: HttpStores, timeout_s: float) -> None:
+    """Shorten the deadline of later calls. Calls that must be answered come first: a busy server may take longer."""
+    stores._timeout_s = stores._attempt_timeout_s = timeout_s
 
 
 async def _message(reader: asyncio.StreamReader) -> tuple[bytes, bytes]:

@@ -42,7 +42,7 @@ from flowfabric.contract.operations import OPERATIONS
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.signal import SignalDeliver
 from tests.client.conftest import Served
-from tests.client.cutting import Cut, CuttingProxy, cutting
+from tests.client.cutting import Cut, CuttingProxy, cutting, hurry
 from tests.client.working import claim
 
 UNKNOWN_ID = ExecutionId("{fp:7}:00000000-0000-4000-8000-000000000000")
@@ -222,8 +222,9 @@ async def test_batches_are_refused_as_calls_are(guarded: Served) -> None:
 
 async def test_a_batch_that_is_not_answered(proxy: CuttingProxy) -> None:
     """Every call of a batch that stays without an answer ends at its deadline, as unknown."""
-    stores = HttpStores(proxy.url, timeout_s=0.5)
+    stores = HttpStores(proxy.url)
     await stores.capabilities()
+    hurry(stores, 0.5)
     proxy.cut(BATCH, Cut.SILENCE, times=100)
     results = await asyncio.gather(
         *(stores.execution.create(CREATE) for _ in range(3)), return_exceptions=True

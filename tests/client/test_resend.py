@@ -51,7 +51,7 @@ from flowfabric.contract.payloads import Fence
 from flowfabric.contract.signal import SignalDeliver
 from flowfabric.contract.states import LaneState
 from tests.client.conftest import Served
-from tests.client.cutting import Cut, CuttingProxy, cutting
+from tests.client.cutting import Cut, CuttingProxy, cutting, hurry
 from tests.client.working import claim_one, complete, write
 
 Connect = Callable[..., HttpStores]
@@ -294,8 +294,9 @@ async def test_a_silent_server_is_asked_again_by_who_cleans_up(proxy: CuttingPro
 
 async def test_the_deadline_ends_trying(proxy: CuttingProxy, connect: Connect) -> None:
     """When every reply is lost until the deadline, the outcome is unknown; of a read it is merely unavailable."""
-    stores = connect(timeout_s=0.6)
+    stores = connect()
     created = await stores.execution.create(CREATE)
+    hurry(stores, 0.6)
     proxy.cut("POST /v1/executions", Cut.REPLY, times=1_000)
     proxy.cut("/describe", Cut.REPLY, times=1_000)
     with pytest.raises(OutcomeUnknown):
@@ -308,8 +309,9 @@ async def test_the_deadline_ends_trying(proxy: CuttingProxy, connect: Connect) -
 
 async def test_a_submit_of_unknown_outcome_can_be_repeated(proxy: CuttingProxy, connect: Connect) -> None:
     """Who gets no answer at all is told the id that the run has if there is one, and submits under it again."""
-    client = Client(connect(timeout_s=0.6))
+    client = Client(connect())
     await client.stores.capabilities()
+    hurry(client.stores, 0.6)
     proxy.cut("POST /v1/executions", Cut.REPLY, times=1_000)
     with pytest.raises(OutcomeUnknown) as caught:
         await client.submit("count")
@@ -336,12 +338,12 @@ async def test_what_was_left_of_a_batch_can_be_repeated(
     proxy: CuttingProxy, connect: Connect, cut: Cut, keys: list[str] | None, says: str
 ) -> None:
     """A server that is gone midway is one error. Doing what it says submits every item once."""
-    client = Client(connect(timeout_s=0.6))
-    await client.stores.capabilities()
+    client = Client(connect())
     batch = [{"n": n} for n in range(6)]
 
     def begin_to_cut(done: int, _: int) -> None:
         if done == 2:
+            hurry(client.stores, 0.6)
             proxy.cut("POST /v1/executions/batch", cut, times=1_000)
 
     with pytest.raises(SubmitManyFailed, match="4 of 6") as caught:
@@ -364,8 +366,9 @@ async def test_what_was_left_of_a_batch_can_be_repeated(
 
 async def test_an_unknown_outcome_is_not_forgotten(proxy: CuttingProxy, connect: Connect) -> None:
     """After one sending that may have been carried out, a later "nothing was changed" does not hide it."""
-    stores = connect(timeout_s=0.6)
+    stores = connect()
     await stores.capabilities()
+    hurry(stores, 0.6)
     proxy.cut("POST /v1/executions", Cut.REPLY)
     proxy.cut("POST /v1/executions", Cut.BUSY, times=1_000)
     with pytest.raises(OutcomeUnknown):
@@ -398,12 +401,11 @@ async def test_a_busy_server_is_given_the_time_it_asks_for(proxy: CuttingProxy, 
     begun = loop.time()
     assert isinstance(await stores.execution.create(CREATE), ExecutionCreated)
     assert loop.time() - begun >= 1.0
-    hurried = connect(timeout_s=0.9)
-    await hurried.capabilities()
+    hurry(stores, 0.9)
     proxy.cut("POST /v1/executions", Cut.BUSY)
     begun = loop.time()
     with pytest.raises(Unavailable, match="busy"):
-        await hurried.execution.create(CREATE)
+        await stores.execution.create(CREATE)
     assert loop.time() - begun < 0.8
 
 

@@ -67,7 +67,7 @@ async def many_waits(ctx: Context) -> None:
 
 
 async def test_a_large_condition_fits_into_a_request() -> None:
-    async with behind_proxy() as (rig, _, proxy), working(proxy.url):
+    async with behind_proxy() as (rig, _, proxy), working(proxy.url, attempt_timeout_s=10):
         await rig.until_state(await rig.submit(many_waits), PublicState.SUSPENDED)
 
 
@@ -122,11 +122,11 @@ async def returns_much() -> str:
     return "x" * (1024 * 1024 - 10)
 
 
-def worker_of(url: str, of: App = app, **options: Any) -> Worker:
+def worker_of(url: str, of: App = app, attempt_timeout_s: float = 0.5, **options: Any) -> Worker:
     async def another() -> Stores:
-        return HttpStores(url, attempt_timeout_s=0.5)
+        return HttpStores(url, attempt_timeout_s=attempt_timeout_s)
 
-    return Worker(HttpStores(url, attempt_timeout_s=0.5), of, stores_factory=another, **options)
+    return Worker(HttpStores(url, attempt_timeout_s=attempt_timeout_s), of, stores_factory=another, **options)
 
 
 @asynccontextmanager
@@ -141,9 +141,11 @@ async def behind_proxy() -> AsyncGenerator[tuple[Rig, Backend, CuttingProxy]]:
 @asynccontextmanager
 async def working(url: str, **options: Any) -> AsyncGenerator[Worker]:
     worker = worker_of(url, **options)
-    async with worker:
-        yield worker
-    await worker.stores.close()
+    try:
+        async with worker:
+            yield worker
+    finally:
+        await worker.stores.close()
 
 
 LOSSES = [Cut.REPLY, Cut.REQUEST, Cut.MIDDLE, Cut.SILENCE, Cut.BUSY]
