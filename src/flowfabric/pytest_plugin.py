@@ -8,13 +8,11 @@ from __future__ import annotations
 import inspect
 import os
 import sys
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import TYPE_CHECKING, Any, Final
 
 import pytest
-
-from flowfabric.parameters import signature_of
 
 if TYPE_CHECKING:
     from flowfabric.testing.lab import Lab
@@ -56,7 +54,7 @@ def ff(request: pytest.FixtureRequest, flowfabric_app: App) -> Generator[Lab]:
         for name, value in FOR_LINKS.items():
             if not os.environ.get(name):
                 patch.setenv(name, value)
-        lab = Lab(flowfabric_app, is_awaited=inspect.iscoroutinefunction(inspect.unwrap(request.function)))
+        lab = Lab(flowfabric_app, is_awaited=_is_async(request.function))
         try:
             yield lab
         finally:
@@ -65,16 +63,32 @@ def ff(request: pytest.FixtureRequest, flowfabric_app: App) -> Generator[Lab]:
         pytest.fail(f"the worker was not killed: no step {lab.crashes_missed[0]!r} ran", pytrace=False)
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Run an `async def` test that uses `ff` in the event loop of its handlers."""
+@pytest.hookimpl(wrapper=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, object]:
+    """Run an `async def` test that uses `ff` in the event loop of its handlers. Other plugins see a plain function."""
     arguments: dict[str, Any] = pyfuncitem.funcargs
     testing = sys.modules.get("flowfabric.testing.lab")  # others may have a fixture of the same name
     lab: Any = arguments.get("ff")
-    # pytest-asyncio may have wrapped the test, for a loop of its own.
-    test = inspect.unwrap(pyfuncitem.obj)
-    if testing is None or not isinstance(lab, testing.Lab) or not inspect.iscoroutinefunction(test):
-        return None
-    names = [name for name in signature_of(test).parameters if name in arguments]
-    lab.run_test(test(**{name: arguments[name] for name in names}))
-    return True
+    own = pyfuncitem.obj
+    if testing is None or not isinstance(lab, testing.Lab) or not _is_async(own):
+        return (yield)
+    # pytest-asyncio may have wrapped the test, for a loop of its own. The test's decorators stay.
+    test = inspect.unwrap(own, stop=_is_decorated_test)
+
+    def run_test(**given: Any) -> None:
+        __tracebackhide__ = True
+        lab.run_test(test(**given))
+
+    pyfuncitem.obj = run_test
+    try:
+        return (yield)
+    finally:
+        pyfuncitem.obj = own
+
+
+def _is_async(test: Callable[..., Any]) -> bool:
+    return inspect.iscoroutinefunction(inspect.unwrap(test))
+
+
+def _is_decorated_test(function: Callable[..., Any]) -> bool:
+    return not getattr(function, "__globals__", {}).get("__name__", "").startswith("pytest_asyncio")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 import socket
 import subprocess
 import sys
@@ -182,6 +183,8 @@ async def both() -> None:
     raise PermanentError("not again")
 """
 TESTS = """
+from unittest import mock
+
 import app
 import pytest
 
@@ -207,23 +210,36 @@ def test_crash(ff):
 class TestMany:
     async def test_awaited(self, ff):
         assert await (await ff.submit(app.parse, text="7")).result() == 7
+
+    @mock.patch.object(app, "int", lambda text: 8, create=True)
+    async def test_decorated(self, ff):
+        assert await (await ff.submit(app.parse, text="7")).result() == 8
+
+
+@mock.patch.object(app, "int", create=True, return_value=9)
+async def test_with_a_mock(patched, ff):
+    assert await (await ff.submit(app.parse, text="7")).result() == 9
 """
 
 
 @pytest.mark.parametrize(
     "others",
-    ["", "-p pytest_asyncio.plugin -o asyncio_mode=auto -o asyncio_default_fixture_loop_scope=function"],
+    [
+        "",
+        "-p pytest_asyncio.plugin -o asyncio_mode=auto -o asyncio_default_fixture_loop_scope=function",
+        "-p anyio.pytest_plugin -o anyio_mode=auto -k 'not trio'",
+    ],
 )
 def test_a_failing_test_shows_the_handlers_lines_and_none_of_ours(tmp_path, others) -> None:
-    """However often it was tried again, with pytest-asyncio and without any other plugin."""
+    """However often it was tried again, with pytest-asyncio, anyio and no other plugin. Decorators of tests hold."""
     (tmp_path / "app.py").write_text(FAILING)
     (tmp_path / "test_app.py").write_text(TESTS)
     run = subprocess.run(
-        [sys.executable, "-m", "pytest", "-W", "error", *others.split()],
+        [sys.executable, "-m", "pytest", "-W", "error", *shlex.split(others)],
         cwd=tmp_path, env=environment(ONLY_OURS), capture_output=True, text=True, check=False, timeout=60,
     )  # fmt: skip
     shown = run.stdout
-    assert "2 failed, 2 passed, 1 error" in shown, shown + run.stderr
+    assert "2 failed, 4 passed, 1 error" in shown, shown + run.stderr
     assert shown.count("return int(text)") == 1
     assert shown.count("not again") == 2, "its line, and as it was raised"
     assert "no step 'pay' ran" in shown

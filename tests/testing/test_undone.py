@@ -50,6 +50,13 @@ def test_what_undoes_a_step(ff: Lab, replaced: tuple[str, ...], wanted: list[str
     assert happened == wanted
 
 
+@pytest.mark.parametrize("before", [False, True])
+def test_a_crash_while_a_step_is_undone(ff: Lab, before: bool) -> None:
+    ff.crash_at("undo flight", before=before)
+    ff.submit(travel).cancel()
+    assert happened == ["book", *["release flight 7"] * (1 if before else 2)]
+
+
 @app.task
 async def by_lambda(ctx: Context) -> None:
     await ctx.step("flight", lambda: book("key"))

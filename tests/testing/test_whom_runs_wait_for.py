@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import re
+from functools import reduce
 
 import pytest
 
 from flowfabric import App, Context
-from flowfabric.testing import Lab, StillWaiting
+from flowfabric.contract.errors import Misuse
+from flowfabric.testing import Lab, LabRun, StillWaiting
 
 app = App("shop")
 
@@ -65,3 +68,21 @@ def test_a_called_task_that_asks_does(ff: Lab, way: str) -> None:
     run = ff.submit(app.workflow("surveys").add(survey)) if way == "workflow" else ff.submit(ask, way=way)
     with pytest.raises(StillWaiting, match=r"survey.* waits for 'answer"):
         run.result()
+
+
+@pytest.mark.parametrize("way", ["call", "map", "workflow"])
+def test_the_message_leads_to_the_part_that_asks(ff: Lab, way: str) -> None:
+    run = ff.submit(app.workflow("surveys").add(survey)) if way == "workflow" else ff.submit(ask, way=way)
+    for _ in range(2 if way == "map" else 1):
+        with pytest.raises(StillWaiting) as raised:
+            run.result()
+        key, *names = re.findall("'([^']+)'", str(raised.value))
+        part = reduce(LabRun.part, names, run)
+        assert part.signal(key, "fine")
+        assert part.result() == "fine"
+    assert run.result() == (["fine", "fine"] if way == "map" else "fine")
+
+
+def test_an_unknown_part(ff: Lab) -> None:
+    with pytest.raises(Misuse, match="no part 'surveys'; it has: 'survey'"):
+        ff.submit(ask, way="call").part("surveys")

@@ -11,7 +11,7 @@ import pytest
 
 from flowfabric import App, Context, SyncContext
 from flowfabric.contract.errors import Misuse
-from flowfabric.testing import StillWaiting
+from flowfabric.testing import Lab, StillWaiting
 
 app = App("routed")
 
@@ -137,3 +137,29 @@ def test_a_task_of_another_app_waits_until_it_is_replaced(ff) -> None:
 def test_a_crash_needs_the_name_of_a_step(ff) -> None:
     with pytest.raises(Misuse, match="name of a step"):
         ff.crash_at(note)
+
+
+@app.task(max_concurrency=1)
+async def alone(ctx: Context, pause_s: int) -> None:
+    ctx.resource(Book).append("in")
+    await asyncio.sleep(pause_s)  # sleeps: by the clock of the test
+    ctx.resource(Book).append("out")
+
+
+@app.task
+async def spreads(ctx: Context, pause_s: int) -> list[str]:
+    await asyncio.gather(*(ctx.call(alone, pause_s=pause_s) for _ in range(5)), ctx.call(awaiting))
+    return list(ctx.resource(Book))
+
+
+@pytest.mark.parametrize("pause_s", [0, 10])
+def test_a_task_with_max_concurrency(ff, pause_s) -> None:
+    """The end of an attempt cancels the claim that is under way, and never the test."""
+    began = ff.now()
+    assert ff.submit(spreads, pause_s=pause_s).result() == ["real", *["in", "out"] * 5]
+    assert ff.now() - began == pytest.approx(5 * pause_s, abs=1)
+
+
+def test_an_app_is_needed() -> None:
+    with pytest.raises(Misuse, match="returns an App, not list"):
+        Lab([note], is_awaited=False)

@@ -17,12 +17,14 @@ class LabRun:
         act: Callable[[Coroutine[Any, Any, Any]], Any],
         read: Callable[[Coroutine[Any, Any, Any]], Any],
         result: Callable[[Run[Any]], Coroutine[Any, Any, Any]],
+        find_part: Callable[[Run[Any], str], Coroutine[Any, Any, LabRun]] | None = None,
     ) -> None:
         """Wrap a run of the lab's client, which makes its calls."""
         self._run: Final = run
         self._act: Final = act
         self._read: Final = read
         self._result: Final = result
+        self._find_part: Final = find_part
         self.id: Final = run.id
 
     def __repr__(self) -> str:
@@ -40,6 +42,15 @@ class LabRun:
         """
         __tracebackhide__ = True
         return self._read(self._result(self._run))
+
+    def part(self, name: str) -> Any:
+        """Return the `LabRun` of a task that the run has called or submitted, or of a member of its workflow.
+
+        Raises: `Misuse` with the names that there are.
+        """
+        __tracebackhide__ = True
+        assert self._find_part is not None, "the lab gives it to each of its runs"
+        return self._read(self._find_part(self._run, name))
 
     def approve(self, key: str | None = None, *, reason: str = "", by: str = "") -> Any:
         """Approve what the run asks; return whether it goes on by this."""

@@ -12,6 +12,7 @@ from flowfabric.contract.change import ChangeRead
 from flowfabric.contract.conditions import keys_of
 from flowfabric.contract.errors import Refused
 from flowfabric.contract.execution import ExecutionDescribe, ExecutionHeld, Waiting
+from flowfabric.contract.flow import MemberInfo
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.limit import Held, HeldBy
 from flowfabric.contract.paging import pages
@@ -49,16 +50,19 @@ class Progress:
         if not any(map(_asks, waits.values())):
             self._quiet_since = cursor
             return None
-        look_at = [(run.id, await run.state())]
+        look_at = [(run.id, await run.state(), "")]
         while look_at:
-            execution_id, state = look_at.pop()
+            execution_id, state, path = look_at.pop()
             wait = waits.get(execution_id)
             if wait is None and state is not PublicState.WAITING_CHILDREN:
                 continue  # it goes on by itself
             awaited = await self._awaited_by(execution_id, wait)
             if wait is not None and _asks(wait) and not awaited:
-                return _advice_for(wait)
-            look_at += awaited.items()
+                return _advice_for(wait, path)
+            look_at += [
+                (each.execution.execution_id, each.execution.public_state, f"{path}.part({each.name!r})")
+                for each in awaited
+            ]
         return None
 
     async def find_hold(self, run: Run[Any]) -> str | None:
@@ -73,7 +77,8 @@ class Progress:
             if found.waiting is not None and _is_for_good(found.waiting):
                 reason = f"{found.kind} waits: {found.waiting.message}"
             elif wait is not None or found.public_state is PublicState.WAITING_CHILDREN:
-                look_at += await self._awaited_by(found.execution_id, wait)
+                awaited = await self._awaited_by(found.execution_id, wait)
+                look_at += [each.execution.execution_id for each in awaited]
             else:
                 return None
         return reason
@@ -82,16 +87,14 @@ class Progress:
         listed = pages(self._backend.suspension.list, SuspensionList(limit=limits.SUSPENSION_PAGE_MAX))
         return {each.execution_id: each async for page in listed for each in page.suspensions}
 
-    async def _awaited_by(
-        self, execution_id: ExecutionId, wait: SuspensionInfo | None
-    ) -> dict[ExecutionId, PublicState]:
+    async def _awaited_by(self, execution_id: ExecutionId, wait: SuspensionInfo | None) -> list[MemberInfo]:
         """Return the unfinished runs that may end a wait. Any of its own may send the answer to a question."""
         names = None if wait is None or _asks(wait) else {called_by(key) for key in keys_of(wait.condition)}
-        return {
-            each.execution.execution_id: each.execution.public_state
+        return [
+            each
             for each in await read_members(self._backend, execution_id)
             if each.execution.public_state not in TERMINAL_STATES and (names is None or each.name in names)
-        }
+        ]
 
     async def _stays_quiet(self) -> bool:
         """Say whether no run has begun to wait for the test since none did. It spares reading all that sleep."""
@@ -117,10 +120,11 @@ def _asks(wait: SuspensionInfo) -> bool:
     return any(called_by(key) is None for key in keys_of(wait.condition))
 
 
-def _advice_for(asking: SuspensionInfo) -> str:
+def _advice_for(asking: SuspensionInfo, path: str) -> str:
     keys = ", ".join(repr(waitpoint.key) for waitpoint in asking.waitpoints)
     until = "" if asking.timeout_at_ms is None else ", or advance the clock to its timeout"
-    return f"{asking.kind} waits for {keys}: approve, reject or signal it{until}"
+    where = f"; it is run{path}" if path else ""
+    return f"{asking.kind} waits for {keys}: approve, reject or signal it{until}{where}"
 
 
 def _is_for_good(waiting: Waiting) -> bool:
