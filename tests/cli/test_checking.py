@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from flowfabric import connect
+from flowfabric import App, connect
 from flowfabric.cli import checking
 from flowfabric.contract import limits
 from flowfabric.contract.execution import ExecutionList
@@ -247,6 +247,10 @@ def test_histories_are_saved_for_tests(shop: Path) -> None:
             ff.replay(file)
         ff.replace("other", lambda days: "paid")
         assert ff.replay(file) == "does 'other'"
+    renamed = App("shop")
+    renamed.task(name="pause", formerly="rest")(load_app(f"{shop}/before.py").tasks["rest"].function)
+    with closing(Lab(renamed, is_awaited=False)) as ff:
+        assert ff.replay(file) == "waits for its time"
     (shop / "empty.py").write_text('from flowfabric import App\napp = App("x")\n@app.task\ndef f(): ...\n')
     done = flowfabric("check", "empty.py", *store, cwd=shop)
     assert done.returncode == 0 and "no such task: later (1), refund (3), rest (1)" in done.stderr
