@@ -21,7 +21,7 @@ SITE = Path(__file__).parent / "django_site"
 
 
 @pytest.fixture
-def manage(tmp_path: Path) -> Iterator[Callable[..., subprocess.Popen[str]]]:
+def manage(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Callable[..., subprocess.Popen[str]]]:
     """Put the page's files into a project, and return what runs its commands."""
     folder = tmp_path / "site"
     shutil.copytree(SITE, folder)
@@ -32,8 +32,23 @@ def manage(tmp_path: Path) -> Iterator[Callable[..., subprocess.Popen[str]]]:
         tasks.write("\nfrom shop.more_tasks import *\n")
     with own_database() as url:
         parts = urlsplit(url)
-        place = {"HOST": parts.hostname, "PORT": parts.port, "NAME": parts.path[1:], "USER": parts.username}
-        variables = environment({"PLACE": json.dumps({**place, "PASSWORD": parts.password or ""})})
+        login = {"host": parts.hostname, "port": parts.port, "user": parts.username}
+        name, password = parts.path[1:], parts.password or ""
+        services, passwords = tmp_path / "services", tmp_path / "passwords"
+        services.write_text(f"[shop]\ndbname={name}\n" + "".join(f"{key}={login[key]}\n" for key in login))
+        passwords.write_text(f"*:*:*:*:{password}\n")
+        passwords.chmod(0o600)
+        place = {
+            "settings": {"NAME": name, "PASSWORD": password} | {key.upper(): login[key] for key in login},
+            "options": {
+                "NAME": name,
+                "USER": None,
+                "PASSWORD": None,
+                "OPTIONS": login | {"password": password},
+            },
+            "service": {"OPTIONS": {"service": "shop", "passfile": str(passwords)}},
+        }[getattr(request, "param", "settings")]
+        variables = environment({"PLACE": json.dumps(place), "PGSERVICEFILE": str(services)})
 
         def run(*words: str) -> subprocess.Popen[str]:
             command = [sys.executable, "manage.py", *words]
@@ -66,3 +81,18 @@ def test_a_project_has_its_tests(manage: Callable[..., subprocess.Popen[str]]) -
     tested = manage("test", "--noinput")
     said, _ = tested.communicate(timeout=60)
     assert tested.returncode == 0 and "Ran 3 tests" in said, said
+
+
+@pytest.mark.parametrize("manage", ["options", "service"], indirect=True)
+def test_the_store_is_in_djangos_database(manage: Callable[..., subprocess.Popen[str]]) -> None:
+    """However the settings name it. Django's own options are not taken for the command's."""
+    enqueue = "from shop.tasks import ship; print(ship.enqueue(1).id)"
+    for words in (
+        ("flowfabric", "migrate", "--settings=project.own_settings"),
+        ("shell", "-c", enqueue),
+        ("flowfabric", "--settings", "project.own_settings", "list", "--json"),
+    ):
+        command = manage(*words)
+        output, _ = command.communicate(timeout=60)
+        assert command.returncode == 0, output
+    assert "shop.tasks.ship" in output

@@ -56,6 +56,8 @@ OPTIONS: Final = frozenset(inspect.signature(App.task).parameters) - {
     "show",
 }
 """Options of `@app.task` for which Django has no name of its own."""
+_PLACE: Final = frozenset({"host", "port", "service", "passfile", "target_session_attrs"})
+"""Options of a database that lead to it. With the ones for TLS, the store gets them, too."""
 _RAISED: Final = re.compile(r"^([A-Za-z_][\w.]*)(?::|$)", re.MULTILINE)
 
 
@@ -200,9 +202,17 @@ def _url_of(database: str) -> str:
     if connection.vendor != "postgresql":
         raise ImproperlyConfigured(f"TASKS: tasks are enqueued in transactions of Postgres, not {database!r}")
     settings = connection.settings_dict
-    options = {name: value for name, value in settings["OPTIONS"].items() if name.startswith("ssl")}
-    options |= {name: value for name in ("host", "port") if (value := settings[name.upper()])}
-    user, password, name = (quote(str(settings[each]), safe="") for each in ("USER", "PASSWORD", "NAME"))
+    # In Django's order: OPTIONS win over NAME, and the other settings over OPTIONS.
+    found = {"dbname": settings["NAME"], **settings["OPTIONS"]}
+    found |= {
+        name: value for name in ("host", "port", "user", "password") if (value := settings[name.upper()])
+    }
+    user, password, name = (
+        quote(str(found.get(each) or ""), safe="") for each in ("user", "password", "dbname")
+    )
+    options = {
+        key: value for key, value in found.items() if value and (key in _PLACE or key.startswith("ssl"))
+    }
     credentials = f"{user}:{password}@" if password else f"{user}@" if user else ""
     return f"postgresql://{credentials}/{name}?{urlencode(options)}"
 

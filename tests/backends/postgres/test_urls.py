@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import shutil
 from pathlib import Path
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 import asyncpg
+import psycopg
 import pytest
 from psycopg import pq
 
@@ -16,6 +17,7 @@ from flowfabric.backends.postgres.connecting import SETTINGS, open_connection
 from flowfabric.contract.errors import Misuse
 from tests.backends.postgres.tls import certify, terminated
 from tests.postgres.servers import Node
+from tests.postgres.session import own_database
 
 BASE = "postgresql://u:p@h/d"
 NEON = "sslmode=require&channel_binding=require"
@@ -164,3 +166,36 @@ async def test_passwords_with_special_characters(node: Node) -> None:
         await store.close()
     finally:
         node.call(f'DROP ROLE "{name}"')
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        "{login}@{host}:{port}/?dbname={name}",
+        "{login}@{host}:{port}?dbname={name}",
+        "{login}@{host}:{port}/",
+        "{login}@{host}/{name}?port={port}",
+        "{login}@{host},{host}/{name}?port={port},{port}",
+        "{login}@/?host={host}&port={port}&dbname={name}",
+        "/{name}?host={host}&port={port}&user={user}&password={password}",
+    ],
+)
+async def test_a_url_leads_where_psql_goes(form: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Options and variables fill in each part that the URL leaves out."""
+    with own_database() as url:
+        parts = urlsplit(url)
+        place = (parts.path[1:], parts.port)
+        if "{name}" not in form:
+            monkeypatch.setenv("PGDATABASE", place[0])
+        url = "postgresql://" + form.format(
+            login=parts.netloc.rpartition("@")[0], host=parts.hostname, port=parts.port, name=place[0],
+            user=parts.username, password=parts.password or "",
+        )  # fmt: skip
+        question = "SELECT current_database(), inet_server_port()"
+        with psycopg.connect(url) as reference:
+            assert reference.execute(question).fetchone() == place
+        connection = await open_connection(opening.parse(url).where)
+        try:
+            assert tuple(await connection.fetchrow(question)) == place
+        finally:
+            await connection.close()

@@ -219,7 +219,13 @@ def _listener(
 
 
 def _with_options(parts: urllib.parse.SplitResult, options: dict[str, str]) -> str:
-    return urllib.parse.urlunsplit(parts._replace(query=urllib.parse.urlencode(options)))
+    """Return the driver's URL. It would take an empty path, and a host without a port, for the defaults."""
+    credentials, separator, hosts = parts.netloc.rpartition("@")
+    if hosts and "port" in options and not any(map(_PORT.search, hosts.split(","))):
+        parts = parts._replace(netloc=credentials + separator)
+        options = options | {"host": urllib.parse.unquote(hosts)}
+    path = "" if parts.path == "/" else parts.path
+    return urllib.parse.urlunsplit(parts._replace(path=path, query=urllib.parse.urlencode(options)))
 
 
 async def connect(where: Where, *, application: str = connecting.APPLICATION) -> Connection:

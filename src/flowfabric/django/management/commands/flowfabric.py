@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import os
+from argparse import ArgumentParser
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
@@ -32,7 +33,7 @@ class Command(BaseCommand):
             os.environ["FLOWFABRIC_URL"] = backend.url
         if token := backend.options.get("TOKEN"):
             os.environ["FLOWFABRIC_TOKEN"] = token
-        arguments = argv[2:]
+        arguments = _without_djangos_options(argv[2:])
         if arguments[:1] == [WORKER]:
             lanes = [option for queue in sorted(backend.queues) for option in ("--queue", queue)]
             arguments = [WORKER, "flowfabric.django:app", *lanes, *arguments[1:]]
@@ -41,3 +42,12 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         """Do the same for `call_command`."""
         self.run_from_argv(["manage.py", "flowfabric", *args])
+
+
+def _without_djangos_options(arguments: list[str]) -> list[str]:
+    """Leave out the options that `manage.py` has applied already."""
+    parser = ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("--settings")
+    parser.add_argument("--pythonpath")
+    end = arguments.index("--") if "--" in arguments else len(arguments)
+    return [*parser.parse_known_args(arguments[:end])[1], *arguments[end:]]
