@@ -123,6 +123,18 @@ async def test_a_call_is_a_run_that_asks_the_user(ff: Embedded) -> None:
         assert (await tasks.resolve(handle, context)).content[0].text == "700 EUR refunded"
 
 
+async def test_a_handle_outlives_the_renaming_of_its_task(ff: Embedded) -> None:
+    async with connected(ff, Tasks()) as client:
+        task = await begin(client, "refund", cents=1)
+    renamed = App("shop")
+    renamed.task(name="pay_back", formerly="refund")(refund.function)
+    async with Client(
+        MCPServer("shop", extensions=[Runs(ff.client, renamed)]), extensions=[Tasks()]
+    ) as client:
+        await client.session.request(CANCEL, task)
+        assert (await client.session.request(GET, task)).status == "cancelled"
+
+
 async def test_a_shortened_question_says_so(ff: Embedded, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("flowfabric.mcp.questions.ABOUT_MAX", 10)
     tasks = Tasks()

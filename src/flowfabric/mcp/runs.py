@@ -121,6 +121,7 @@ class Runs(Extension):
         """Take the client that submits, and the tasks that become tools."""
         self._ff: Client = ff
         self._tasks: Mapping[str, AnyTask] = app.tasks
+        self._find_task: Callable[[str], AnyTask | None] = app.find
         self._questions: Questions = Questions(ff)
 
     def tools(self) -> Sequence[ToolBinding]:
@@ -233,7 +234,7 @@ class Runs(Extension):
             raise
         except Refused as error:
             raise _unknown_run() from error
-        if seen.kind not in self._tasks or seen.tags.get(CLIENT, "") != _client():
+        if self._find_task(seen.kind) is None or seen.tags.get(CLIENT, "") != _client():
             raise _unknown_run()
         return seen
 
