@@ -6,7 +6,9 @@ whatever else is wrong with the URL.
 
 from __future__ import annotations
 
+import os
 from typing import Final
+from urllib.parse import unquote
 
 SQLITE: Final = "sqlite"
 VALKEY: Final = "valkey"
@@ -31,6 +33,15 @@ def kind_of(url: str) -> str | None:
     """Return the kind of store a URL names; None when it names none."""
     scheme, separator, _ = url.partition("://")
     return SCHEMES.get(scheme) if separator else None
+
+
+def file_name(path: str) -> str:
+    """Return the file of a SQLite URL's path, which no shell has expanded. A file with the literal name keeps it."""
+    name = unquote(path)
+    if os.path.lexists(name):
+        return name
+    name = name.strip()
+    return os.path.expanduser(name) if name.startswith("~/") else name  # noqa: PTH111 -- a Path drops a last slash
 
 
 def has_credentials(url: str) -> bool:

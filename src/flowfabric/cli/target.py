@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 from pathlib import Path
-from urllib.parse import quote, unquote, urlsplit
+from urllib.parse import quote, urlsplit
 
 from flowfabric.contract.errors import Misuse
 
@@ -126,11 +126,13 @@ async def refuse_older(url: str) -> None:
 
 def file_of(url: str) -> Path | None:
     """Return the file a store's URL names, if it names one."""
+    from flowfabric.backends.urls import file_name
+
     scheme, _, rest = url.partition("://")
-    rest = rest.partition("?")[0]
-    if scheme.lower() != "sqlite" or not rest.startswith("/") or rest == "/:memory:":
+    if scheme.lower() != "sqlite" or not rest.startswith("/"):
         return None
-    return Path(unquote(rest[1:]))
+    name = file_name(rest[1:].partition("?")[0])
+    return None if name == ":memory:" else Path(name)
 
 
 def url_of(path: Path) -> str:

@@ -42,6 +42,22 @@ async def test_a_store_is_made_on_first_use(tmp_path: Path) -> None:
         await store.execution.read_state(ExecutionReadState(execution_id=execution_id))
 
 
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [("~/a.db", "home/a.db"), ("~/a.db\r", "home/a.db"), ("a.db ", "a.db"), ("~a.db", "~a.db")],
+)
+def test_a_name_as_people_type_it(
+    typed: str, meant: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No shell has expanded it. A file that has the literal name is still the store."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    assert opening.parse_url(f"sqlite:///{typed}").path == tmp_path / meant
+    (tmp_path / typed).parent.mkdir(exist_ok=True)
+    (tmp_path / typed).touch()
+    assert opening.parse_url(f"sqlite:///{typed}").path == tmp_path / typed
+
+
 async def test_closing_leaves_one_file(tmp_path: Path) -> None:
     """After the last close nothing but the store's file is left."""
     async with opened(tmp_path / "store.db") as store:

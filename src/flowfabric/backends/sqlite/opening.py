@@ -15,7 +15,6 @@ import sqlite3
 import sys
 import threading
 import time
-import urllib.parse
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -26,6 +25,7 @@ from flowfabric.backends.migrations import EarlierStore
 from flowfabric.backends.sqlite import faults
 from flowfabric.backends.sqlite.rows import decode_record
 from flowfabric.backends.upgraded import tell_upgraded
+from flowfabric.backends.urls import file_name
 from flowfabric.contract.errors import Corrupt, Misuse, Unavailable
 from flowfabric.contract.ids import PartitionCounts
 from flowfabric.rules.causes import number_of
@@ -87,7 +87,7 @@ def parse_url(url: str) -> Target:
     rest = url.removeprefix(_SCHEME)
     if "?" in rest or "#" in rest:
         raise Misuse("a SQLite URL takes no parameters")
-    name = urllib.parse.unquote(rest)
+    name = file_name(rest)
     if name == _MEMORY:
         return Target(url=url, path=None)
     if not name or name.endswith("/") or "\x00" in name:
