@@ -72,8 +72,8 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, o
     own = pyfuncitem.obj
     if testing is None or not isinstance(lab, testing.Lab) or not _is_async(own):
         return (yield)
-    # pytest-asyncio may have wrapped the test, for a loop of its own. The test's decorators stay.
-    test = inspect.unwrap(own, stop=_is_decorated_test)
+    # A plain wrapper, such as that of pytest-asyncio, would run it in another loop. Async ones stay: `mock.patch`.
+    test = inspect.unwrap(own, stop=inspect.iscoroutinefunction)
 
     def run_test(**given: Any) -> None:
         __tracebackhide__ = True
@@ -88,7 +88,3 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, o
 
 def _is_async(test: Callable[..., Any]) -> bool:
     return inspect.iscoroutinefunction(inspect.unwrap(test))
-
-
-def _is_decorated_test(function: Callable[..., Any]) -> bool:
-    return not getattr(function, "__globals__", {}).get("__name__", "").startswith("pytest_asyncio")

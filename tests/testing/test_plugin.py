@@ -183,6 +183,8 @@ async def both() -> None:
     raise PermanentError("not again")
 """
 TESTS = """
+import asyncio
+import functools
 from unittest import mock
 
 import app
@@ -216,6 +218,11 @@ class TestMany:
         assert await (await ff.submit(app.parse, text="7")).result() == 8
 
 
+def in_its_own_loop(test):
+    return functools.wraps(test)(lambda *args, **kwargs: asyncio.run(test(*args, **kwargs)))
+
+
+@in_its_own_loop
 @mock.patch.object(app, "int", create=True, return_value=9)
 async def test_with_a_mock(patched, ff):
     assert await (await ff.submit(app.parse, text="7")).result() == 9

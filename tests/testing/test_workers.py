@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, closing, contextmanager
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -163,3 +163,11 @@ def test_a_task_with_max_concurrency(ff, pause_s) -> None:
 def test_an_app_is_needed() -> None:
     with pytest.raises(Misuse, match="returns an App, not list"):
         Lab([note], is_awaited=False)
+
+
+def test_another_event_loop_is_refused() -> None:
+    """Async fixtures run in one."""
+    with closing(Lab(app, is_awaited=True)) as ff:
+        for call in (ff.submit(note), ff.advance(days=1)):
+            with pytest.raises(Misuse, match="async fixture"):
+                asyncio.run(call)
