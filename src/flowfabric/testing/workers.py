@@ -92,10 +92,13 @@ class Workers:
         for known in (worker.registration for worker in self._started):
             if known.namespace == namespace and queue in known.lanes and kind in known.kinds:
                 return True
-        task = self._app.find(kind) or self._stand_ins.foreign_task(kind)
-        if task is not None:
-            await self._add([task], namespace, [queue])
-        return task is not None
+        if self._app.find(kind) is not None:
+            await self._add(self._app, namespace, [queue])
+        elif (foreign := self._stand_ins.foreign_task(kind)) is not None:
+            await self._add([foreign], namespace, [queue])
+        else:
+            return False
+        return True
 
     async def _add(self, tasks: Iterable[AnyTask], namespace: str, queues: Iterable[str]) -> None:
         watched = [self._stand_ins.watch(task) for task in tasks]
