@@ -171,3 +171,12 @@ def test_another_event_loop_is_refused() -> None:
         for call in (ff.submit(note), ff.advance(days=1)):
             with pytest.raises(Misuse, match="async fixture"):
                 asyncio.run(call)
+
+
+@pytest.mark.parametrize("queues", [["default"] * 3, ["default", "mail", "video"]])
+async def test_calls_side_by_side(ff, queues) -> None:
+    """Each queue gets one worker, so `max_concurrency` holds."""
+    runs = await asyncio.gather(*(ff.submit(alone.using(queue=each), pause_s=10) for each in queues))
+    began = ff.now()
+    await asyncio.gather(*(run.result() for run in runs))
+    assert ff.now() - began == pytest.approx(30 / len(set(queues)), abs=1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable
 from typing import Final
 
@@ -33,6 +34,8 @@ class Workers:
         self._routes: Final[dict[Route, bool]] = {}
         """The routes of all runs so far, and whether a worker serves each."""
         self._cursor: str | None = None
+        self._turn: Final = asyncio.Lock()
+        """An async test may make calls side by side."""
 
     @property
     def are_busy(self) -> bool:
@@ -41,6 +44,10 @@ class Workers:
 
     async def start(self) -> None:
         """Have a live worker of the app. It publishes the defaults of its tasks, such as retries."""
+        async with self._turn:
+            await self._start()
+
+    async def _start(self) -> None:
         if self._are_killed:
             await self.stop()
         if self._cursor is None:
@@ -50,11 +57,12 @@ class Workers:
 
     async def claim(self) -> bool:
         """Begin the runs that can be claimed now, and say whether there were any."""
-        await self.start()
-        await self._read_routes()
-        for route in [route for route, is_served in self._routes.items() if not is_served]:
-            self._routes[route] = await self._serve(*route)
-        return any([await worker.claim_now() for worker in self._started])
+        async with self._turn:
+            await self._start()
+            await self._read_routes()
+            for route in [route for route, is_served in self._routes.items() if not is_served]:
+                self._routes[route] = await self._serve(*route)
+            return any([await worker.claim_now() for worker in self._started])
 
     async def renew(self) -> None:
         """Renew all leases."""
