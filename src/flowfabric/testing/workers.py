@@ -31,8 +31,8 @@ class Workers:
         self._stand_ins: Final = stand_ins
         self._started: Final[dict[Worker, LeaseKeeper]] = {}
         self._are_killed = False
-        self._routes: Final[dict[Route, bool]] = {}
-        """The routes of all runs so far, and whether a worker serves each."""
+        self._routes: Final[dict[Route, None]] = {}
+        """The routes of all runs so far, oldest first."""
         self._cursor: str | None = None
         self._turn: Final = asyncio.Lock()
         """An async test may make calls side by side."""
@@ -60,8 +60,8 @@ class Workers:
         async with self._turn:
             await self._start()
             await self._read_routes()
-            for route in [route for route, is_served in self._routes.items() if not is_served]:
-                self._routes[route] = await self._serve(*route)
+            for route in self._routes:
+                await self._serve(*route)
             return any([await worker.claim_now() for worker in self._started])
 
     async def renew(self) -> None:
@@ -81,7 +81,6 @@ class Workers:
         while self._started:
             await self._started.popitem()[0].stop(drain_timeout=0)
         await self._stand_ins.close_resources()
-        self._routes.update(dict.fromkeys(self._routes, False))
 
     async def _read_routes(self) -> None:
         while True:
@@ -89,24 +88,21 @@ class Workers:
             page = await self._backend.change.read(command)
             for run in (change.execution for change in page.changes):
                 if run is not None and run.lane != FLOW_LANE:
-                    self._routes.setdefault((run.namespace, run.lane, run.kind), False)
+                    self._routes[run.namespace, run.lane, run.kind] = None
             if self._cursor in (None, page.next_cursor):
                 self._cursor = page.next_cursor
                 return
             self._cursor = page.next_cursor
 
-    async def _serve(self, namespace: str, queue: str, kind: str) -> bool:
-        """Have a worker for a route; return False for a task that neither the app nor the test has."""
+    async def _serve(self, namespace: str, queue: str, kind: str) -> None:
+        """Have a worker for a route, if the app or the test has its task."""
         for known in (worker.registration for worker in self._started):
             if known.namespace == namespace and queue in known.lanes and kind in known.kinds:
-                return True
+                return
         if self._app.find(kind) is not None:
             await self._add(self._app, namespace, [queue])
         elif (foreign := self._stand_ins.foreign_task(kind)) is not None:
             await self._add([foreign], namespace, [queue])
-        else:
-            return False
-        return True
 
     async def _add(self, tasks: Iterable[AnyTask], namespace: str, queues: Iterable[str]) -> None:
         watched = [self._stand_ins.watch(task) for task in tasks]
