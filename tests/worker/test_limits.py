@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
+import string
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -211,12 +213,24 @@ async def leaves_it_out(number: int, tenant: str = "a") -> None:
     await _run(f"default {tenant}")
 
 
-async def test_a_default_counts_as_the_value(backend: Backend, rig: Rig) -> None:
+async def has_many(**_: object) -> None:
+    await _run("default a")
+
+
+has_many.__signature__ = inspect.Signature(
+    inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default="a")
+    for name in ("number", *string.ascii_lowercase, "tenant")
+)
+has_many = by_default.task(max_running=1, per="tenant")(has_many)
+
+
+@pytest.mark.parametrize("task", [leaves_it_out, has_many])
+async def test_a_default_counts_as_the_value(backend: Backend, rig: Rig, task) -> None:
     """Runs that leave an argument at its default count with those that are given the same value."""
     most.clear()
     async with Worker(backend, by_default, concurrency=8):
-        submitted = [await rig.submit("leaves_it_out", b'{"number": 1}') for _ in range(3)]
-        submitted += [await rig.submit(leaves_it_out, number=2, tenant="a") for _ in range(3)]
+        submitted = [await rig.submit(task.name, b'{"number": 1}') for _ in range(3)]
+        submitted += [await rig.submit(task, number=2, tenant="a") for _ in range(3)]
         await asyncio.gather(*map(rig.result, submitted))
     assert most["default a"] == 1
 
