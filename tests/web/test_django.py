@@ -50,13 +50,13 @@ def manage(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Callable[
         }[getattr(request, "param", "settings")]
         variables = environment({"PLACE": json.dumps(place), "PGSERVICEFILE": str(services)})
 
-        def run(*words: str) -> subprocess.Popen[str]:
+        def run(*words: str, output=subprocess.PIPE) -> subprocess.Popen[str]:
             command = [sys.executable, "manage.py", *words]
             return subprocess.Popen(
                 command,
                 cwd=folder,
                 env=variables,
-                stdout=subprocess.PIPE,
+                stdout=output,
                 stderr=subprocess.STDOUT,
                 text=True,
             )
@@ -64,16 +64,17 @@ def manage(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Callable[
         yield run
 
 
-def test_the_page_works(manage: Callable[..., subprocess.Popen[str]]) -> None:
+def test_the_page_works(manage: Callable[..., subprocess.Popen[str]], tmp_path: Path) -> None:
     """Tasks are enqueued with the order, run by a worker, and read again; what was rolled back never was."""
     migrated, _ = manage("flowfabric", "migrate").communicate(timeout=60)
-    worker = manage("flowfabric", "worker")
+    with (tmp_path / "log").open("w") as log:  # too long for a pipe
+        worker = manage("flowfabric", "worker", output=log)
     try:
         said, _ = manage("try_tasks").communicate(timeout=60)
     finally:
         worker.terminate()
-        log, _ = worker.communicate(timeout=30)
-    assert "all is well" in said, f"{said}\n{migrated}\n{log}"
+        worker.wait(timeout=30)
+    assert "all is well" in said, f"{said}\n{migrated}\n{(tmp_path / 'log').read_text()}"
 
 
 def test_a_project_has_its_tests(manage: Callable[..., subprocess.Popen[str]]) -> None:
@@ -96,3 +97,31 @@ def test_the_store_is_in_djangos_database(manage: Callable[..., subprocess.Popen
         output, _ = command.communicate(timeout=60)
         assert command.returncode == 0, output
     assert "shop.tasks.ship" in output
+
+
+@pytest.mark.parametrize(
+    ("options", "queues", "schedules"),
+    [
+        (["--queue=mail", "--backend", "bulk"], ["mail"], ["shop.more_tasks.greet"]),
+        (["--backend=far"], ["far"], ["shop.jobs.clean"]),
+    ],
+)
+def test_a_worker_serves_its_backend_and_queues(manage, options, queues, schedules) -> None:
+    backend = [each for each in options if each != "--queue=mail"]
+    manage("flowfabric", "migrate", *backend).communicate(timeout=60)
+    worker = manage("flowfabric", "worker", *options)
+    try:
+        started = next(json.loads(line) for line in worker.stdout if "worker_started" in line)
+        listed, _ = manage("flowfabric", *backend, "schedule", "list", "--json").communicate(timeout=60)
+    finally:
+        worker.terminate()
+        worker.communicate(timeout=30)
+    assert started["lanes"] == queues
+    assert sorted(set(re.findall(r"shop\.[\w.]+", listed))) == schedules
+
+
+def test_an_unknown_backend_is_named(manage) -> None:
+    command = manage("flowfabric", "list", "--backend", "near")
+    output, _ = command.communicate(timeout=60)
+    assert command.returncode == 1
+    assert output == "CommandError: 'near' is none of FlowFabric's backends in TASKS: default, bulk, far\n"

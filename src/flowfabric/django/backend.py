@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import inspect
-import re
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -18,27 +17,31 @@ from urllib.parse import quote, urlencode
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, transaction
+from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from flowfabric.client.blocking import BlockingClient, connect_sync
 from flowfabric.client.enqueueing import enqueue_sync
-from flowfabric.contract.attempt import Failure
 from flowfabric.contract.errors import ExecutionNotFound, InvalidInput
 from flowfabric.contract.states import PublicState
+from flowfabric.django.arguments import build_input, options_of
 from flowfabric.django.interface import (
     BaseTaskBackend,
     Task,
-    TaskError,
     TaskResult,
     TaskResultDoesNotExist,
     TaskResultStatus,
     normalize_json,
+    task_backends,
     task_enqueued,
 )
+from flowfabric.django.results import PRIORITY_DEFAULT, as_enqueued, error_of, instant, result_of, set_fields
 from flowfabric.worker import App
+from flowfabric.worker.changed_steps import names_in
 
-PRIORITY_DEFAULT: Final = 100
-"""Django's priorities go from -100 to 100, and FlowFabric's begin at 0."""
+BACKEND_VARIABLE: Final = "FLOWFABRIC_DJANGO_BACKEND"
+DECLARED: Final[dict[str, Task]] = {}
+"""The tasks of all imported modules, by their paths."""
 _STATUS: Final = {
     PublicState.ACTIVE: TaskResultStatus.RUNNING,
     PublicState.SUSPENDED: TaskResultStatus.RUNNING,
@@ -58,7 +61,6 @@ OPTIONS: Final = frozenset(inspect.signature(App.task).parameters) - {
 """Options of `@app.task` for which Django has no name of its own."""
 _PLACE: Final = frozenset({"host", "port", "service", "passfile", "target_session_attrs"})
 """Options of a database that lead to it. With the ones for TLS, the store gets them, too."""
-_RAISED: Final = re.compile(r"^([A-Za-z_][\w.]*)(?::|$)", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,7 +86,9 @@ class Backend(BaseTaskBackend):
     def task_class(**fields: Any) -> Task:
         """Make a task; what Django has no field for is an option of FlowFabric's."""
         options = {name: fields.pop(name) for name in OPTIONS.intersection(fields)}
-        return FlowFabricTask(**fields, options=options)
+        task = FlowFabricTask(**fields, options=options)
+        DECLARED[task.module_path] = task
+        return task
 
     @property
     def url(self) -> str | None:
@@ -117,12 +121,13 @@ class Backend(BaseTaskBackend):
     def enqueue(self, task: Task, args: Any, kwargs: Any) -> TaskResult:
         """Submit a task; in a transaction it exists exactly if that commits."""
         self.validate_task(task)
-        given = {"args": normalize_json(list(args)), "kwargs": normalize_json(dict(kwargs))}
+        whole = build_input(task, normalize_json(list(args)), normalize_json(dict(kwargs)))
+        after = task.run_after
         options: dict[str, Any] = {
-            "arguments": given,
+            "arguments": whole,
             "lane": task.queue_name,
             "priority": task.priority + PRIORITY_DEFAULT,
-            "delay": task.run_after,
+            "delay": timezone.make_aware(after) if after and timezone.is_naive(after) else after,
         }
         if (database := self.options.get("DATABASE")) is not None:
             with transaction.atomic(using=database):
@@ -132,7 +137,7 @@ class Backend(BaseTaskBackend):
         else:
             run_id = self.client.submit(task.module_path, **options).id
         now = datetime.now(UTC)
-        result = result_of(self.alias, task, run_id, given, status=TaskResultStatus.READY, enqueued_at=now)
+        result = result_of(task, run_id, whole, status=TaskResultStatus.READY, enqueued_at=now)
         task_enqueued.send(type(self), task_result=result)
         return result
 
@@ -150,50 +155,56 @@ class Backend(BaseTaskBackend):
         try:
             run = client.run(result_id)
             seen = run.describe()
-            task = import_string(seen.kind)
-            given, attempts = run.input() or {}, run.attempts()
+            task = _find_task(seen.kind)
+            whole, attempts = run.input() or {}, run.attempts()
         except (ExecutionNotFound, InvalidInput, ImportError) as error:
             raise TaskResultDoesNotExist(result_id) from error
         if not isinstance(task, Task):
             raise TaskResultDoesNotExist(result_id)
         status = _STATUS.get(seen.public_state, TaskResultStatus.READY)
         result = result_of(
-            self.alias,
-            task,
+            as_enqueued(task, self.alias, seen.lane, seen.priority),
             result_id,
-            given,
+            whole,
             status=status,
-            enqueued_at=_at(seen.created_at_ms),
-            started_at=_at(attempts[0].started_at_ms) if attempts else None,
-            last_attempted_at=_at(attempts[-1].started_at_ms) if attempts else None,
-            finished_at=_at(seen.completed_at_ms),
-            errors=[_error(each.failure) for each in attempts if each.failure is not None],
+            enqueued_at=instant(seen.created_at_ms),
+            started_at=instant(attempts[0].started_at_ms) if attempts else None,
+            last_attempted_at=instant(attempts[-1].started_at_ms) if attempts else None,
+            finished_at=instant(seen.completed_at_ms),
+            errors=[error_of(each.failure) for each in attempts if each.failure is not None],
             worker_ids=[each.worker_id for each in attempts],
         )
         if status == TaskResultStatus.SUCCESSFUL:
-            object.__setattr__(result, "_return_value", run.result())  # as Django's own backends do
+            set_fields(result, _return_value=run.result())
         return result
+
+
+def find_backends(alias: str | None = None) -> list[Backend]:
+    """Return the backend of this alias, or else the first, followed by all others that share its store.
+
+    Raises: `ImproperlyConfigured` when there is none.
+    """
+    ours = {each.alias: each for each in task_backends.all() if isinstance(each, Backend)}
+    if not ours:
+        raise ImproperlyConfigured("no backend of the setting TASKS is flowfabric.django.Backend")
+    if alias is not None and alias not in ours:
+        raise ImproperlyConfigured(f"{alias!r} is none of FlowFabric's backends in TASKS: {', '.join(ours)}")
+    first = ours.pop(alias or next(iter(ours)))
+    return [first, *(each for each in ours.values() if each.url == first.url)]
+
+
+def _find_task(name: str) -> object:
+    """Return the task of a run, which may have a former name. Raises: `ImportError`."""
+    for task in tuple(DECLARED.values()):
+        if name in names_in(options_of(task).get("formerly")):
+            return task
+    return import_string(name)
 
 
 def is_testing() -> bool:
     """Say whether Django's tests run here, with databases of their own."""
     utils = sys.modules.get("django.test.utils")  # whoever runs tests has it
     return hasattr(getattr(utils, "_TestState", None), "saved_data")
-
-
-def result_of(alias: str, task: Task, run_id: str, given: Mapping[str, Any], **more: Any) -> TaskResult:
-    """Make a result; what is not given has not happened yet."""
-    empty = {"enqueued_at": None, "started_at": None, "last_attempted_at": None, "finished_at": None}
-    fields: dict[str, Any] = {
-        **empty,
-        "args": [],
-        "kwargs": {},
-        "errors": [],
-        "worker_ids": [],
-        **given,
-        **more,
-    }
-    return TaskResult(task=task, id=run_id, backend=alias, **fields)
 
 
 def _url_of(database: str) -> str:
@@ -215,15 +226,3 @@ def _url_of(database: str) -> str:
     }
     credentials = f"{user}:{password}@" if password else f"{user}@" if user else ""
     return f"postgresql://{credentials}/{name}?{urlencode(options)}"
-
-
-def _at(ms: int | None) -> datetime | None:
-    return None if ms is None else datetime.fromtimestamp(ms / 1_000, UTC)
-
-
-def _error(failure: Failure) -> TaskError:
-    """Say which exception an attempt ended with: that is the first word after the last place in its traceback."""
-    names = _RAISED.findall(failure.traceback.rpartition("\n  File ")[2])
-    name = names[0] if names else "Exception"
-    path = name if "." in name else f"builtins.{name}"
-    return TaskError(exception_class_path=path, traceback=failure.traceback or failure.message)

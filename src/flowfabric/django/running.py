@@ -1,4 +1,4 @@
-"""The workers' app: the tasks of all installed applications, inside Django's connections and signals."""
+"""The workers' app: the tasks of a project, inside Django's connections and signals."""
 
 # Django's tasks and settings have few types.
 # pyright: basic
@@ -6,9 +6,13 @@
 from __future__ import annotations
 
 import importlib
+import os
 import socket
 from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
+from functools import partial
+from inspect import Parameter, Signature
 from traceback import format_exception
 from types import MappingProxyType
 from typing import Any, Final
@@ -16,51 +20,64 @@ from typing import Any, Final
 import django
 from asgiref.sync import iscoroutinefunction, sync_to_async
 from django.apps import apps
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import close_old_connections
 from django.utils.module_loading import module_has_submodule
 
-from flowfabric.contract.states import FailureClass
-from flowfabric.django.backend import PRIORITY_DEFAULT, Backend, result_of
+from flowfabric.contract.execution import ExecutionComplete, ExecutionFail
+from flowfabric.contract.lease import Lease
+from flowfabric.django.arguments import find_named, options_of
+from flowfabric.django.backend import BACKEND_VARIABLE, DECLARED, Backend, find_backends
 from flowfabric.django.interface import (
     Task,
     TaskContext,
     TaskError,
+    TaskResult,
     TaskResultStatus,
     normalize_json,
     task_backends,
     task_finished,
     task_started,
 )
+from flowfabric.django.results import PRIORITY_DEFAULT, as_enqueued, error_of, instant, result_of, set_fields
+from flowfabric.payloads.reading import read_input
+from flowfabric.telemetry import log
 from flowfabric.worker import App, Context, SyncContext
-from flowfabric.worker.errors import HandlerError
+from flowfabric.worker.attempt import CURRENT, Attempt
+from flowfabric.worker.task import AnyTask
 
-Arguments = tuple[Any, ...]
-Keywords = Mapping[str, Any]
-NO_KEYWORDS: Final[Keywords] = MappingProxyType({})
+_LOG: Final = log.get_logger("flowfabric.django")
+_SCHEDULING: Final = frozenset({"schedule", "timezone", "overlap", "catch_up"})
+_OF_EVERY_RUNNER: Final = (
+    Parameter("ctx", Parameter.POSITIONAL_OR_KEYWORD),
+    Parameter("args", Parameter.KEYWORD_ONLY, default=()),
+    Parameter("kwargs", Parameter.KEYWORD_ONLY, default=MappingProxyType({})),
+)
+_RECEIVERS: Final = ThreadPoolExecutor(32, "flowfabric-receiver")
+"""Slow receivers of `task_finished` must not take the threads that the event loop needs."""
 
 
 def app_of() -> App:
-    """Make an app of the tasks in the module `tasks` of each installed application."""
+    """Make an app of the project's tasks."""
     if not apps.ready:
         django.setup()
-    for config in apps.get_app_configs():
-        if config.module is not None and module_has_submodule(config.module, "tasks"):
-            importlib.import_module(f"{config.name}.tasks")
+    alias = os.environ.get(BACKEND_VARIABLE)
+    served = {each.alias for each in find_backends(alias)} if alias else None
     app = App("django")
     make_task: Any = app.task
-    for config in apps.get_app_configs():
-        module = getattr(config.module, "tasks", None)
-        for task in tuple(vars(module).values()) if module is not None else ():
-            if isinstance(task, Task) and task.module_path not in app.tasks and _is_ours(task):
-                options: Any = getattr(task, "options", {})
-                make_task(
-                    _runner(task),
-                    name=task.module_path,
-                    lane=task.queue_name,
-                    priority=task.priority + PRIORITY_DEFAULT,
-                    **options,
-                )
+    for task in _find_tasks():
+        options = options_of(task)
+        if served is not None and task.backend not in served:  # its own store has its schedule
+            options = {name: value for name, value in options.items() if name not in _SCHEDULING}
+        made = make_task(
+            _runner(task),
+            name=task.module_path,
+            lane=task.queue_name,
+            priority=task.priority + PRIORITY_DEFAULT,
+            **options,
+        )
+        made.on_end = partial(_announce_end, task, made)
     if not app.tasks:
         raise ImproperlyConfigured(
             "no installed application has a module `tasks` with a task for flowfabric.django.Backend"
@@ -68,83 +85,104 @@ def app_of() -> App:
     return app
 
 
-def _is_ours(task: Task) -> bool:
-    return isinstance(task_backends[task.backend], Backend)
+def _find_tasks() -> list[Task]:
+    """Return the tasks in the modules `tasks`, and all others that the applications and their views import."""
+    found: dict[str, Task] = {}
+    for config in apps.get_app_configs():
+        if config.module is not None and module_has_submodule(config.module, "tasks"):
+            module = importlib.import_module(f"{config.name}.tasks")
+            for task in tuple(vars(module).values()):
+                if isinstance(task, Task) and isinstance(task_backends[task.backend], Backend):
+                    found.setdefault(task.module_path, task)
+    if isinstance(urls := getattr(settings, "ROOT_URLCONF", None), str):
+        try:
+            importlib.import_module(urls)
+        except Exception as error:  # views may need a library that only web servers have
+            _LOG.warning(
+                "urls_not_imported", error=repr(error), hint="tasks that only views import do not run"
+            )
+    return list((DECLARED | found).values())
 
 
 def _runner(task: Task) -> Callable[..., Any]:
-    # By a schedule, a task runs without arguments.
-    def run(ctx: SyncContext, args: Arguments = (), kwargs: Keywords = NO_KEYWORDS) -> Any:
-        attempt = _Attempt(ctx, task, args, kwargs)
-        given = attempt.begin()
+    def run(ctx: SyncContext, **whole: Any) -> Any:
+        args, kwargs = _begin(task, ctx, whole)
         try:
-            value = normalize_json(task.func(*given, **kwargs))
-        except Exception as error:
-            attempt.end(error)
-            raise
-        attempt.end(None, value)
-        return value
+            return normalize_json(task.func(*args, **kwargs))
+        finally:
+            close_old_connections()
 
-    async def run_async(ctx: Context, args: Arguments = (), kwargs: Keywords = NO_KEYWORDS) -> Any:
-        attempt = _Attempt(ctx, task, args, kwargs)
-        given = await sync_to_async(attempt.begin)()
+    async def run_async(ctx: Context, **whole: Any) -> Any:
+        args, kwargs = await sync_to_async(_begin)(task, ctx, whole)
         try:
-            value = normalize_json(await task.func(*given, **kwargs))
-        except Exception as error:
-            await sync_to_async(attempt.end)(error)
-            raise
-        await sync_to_async(attempt.end)(None, value)
-        return value
+            return normalize_json(await task.func(*args, **kwargs))
+        finally:
+            await sync_to_async(close_old_connections)()
 
-    return run_async if iscoroutinefunction(task.func) else run
+    runner: Any = run_async if iscoroutinefunction(task.func) else run
+    runner.__signature__ = Signature([*_OF_EVERY_RUNNER, *find_named(task)])
+    runner.__annotations__ |= {"args": tuple[Any, ...], "kwargs": Mapping[str, Any]}
+    runner.__doc__ = task.func.__doc__
+    return runner
 
 
-class _Attempt:
-    """An attempt at a task, as Django sees it."""
+def _begin(
+    task: Task, ctx: Context | SyncContext, whole: Mapping[str, Any]
+) -> tuple[list[Any], dict[str, Any]]:
+    """Send `task_started`, and return the arguments."""
+    close_old_connections()
+    attempt = CURRENT.get()
+    assert attempt is not None, "a worker runs it"
+    result = _result_so_far(task, attempt.lease, whole)
+    if not ctx.is_resumed:
+        task_started.send(type(task.get_backend()), task_result=result)
+    context = [TaskContext(task_result=result)] if task.takes_context else []
+    return [*context, *result.args], result.kwargs
 
-    def __init__(self, ctx: Context | SyncContext, task: Task, args: Arguments, kwargs: Keywords) -> None:
-        self._ctx = ctx
-        self._args = args
-        now = datetime.now(UTC)
-        self._result = result_of(
-            task.backend,
-            task,
-            ctx.execution_id,
-            {"args": list(args), "kwargs": dict(kwargs)},
-            status=TaskResultStatus.RUNNING,
-            started_at=now,
-            last_attempted_at=now,
-            worker_ids=[socket.gethostname()] * (ctx.attempt + 1),
-        )
 
-    def begin(self) -> Arguments:
-        """Say that it starts, and return the arguments."""
+def _result_so_far(task: Task, lease: Lease, whole: Mapping[str, Any]) -> TaskResult:
+    began = instant(lease.lease_expires_at_ms - lease.lease_ttl_ms)
+    return result_of(
+        as_enqueued(task, task.backend, lease.lane, lease.priority),
+        lease.execution_id,
+        whole,
+        status=TaskResultStatus.RUNNING,
+        enqueued_at=instant(lease.created_at_ms),
+        started_at=began,
+        last_attempted_at=began,
+        worker_ids=[socket.gethostname()] * (lease.attempt_index + 1),
+    )
+
+
+async def _announce_end(
+    task: Task, own: AnyTask, attempt: Attempt, end: ExecutionComplete | ExecutionFail
+) -> None:
+    """Send `task_finished` for a run that the store has ended."""
+    result = _result_so_far(task, attempt.lease, own.signature.decode(await read_input(attempt.lease)))
+    raised = attempt.outcome.error if attempt.outcome is not None else None
+    if isinstance(end, ExecutionComplete):
+        set_fields(result, status=TaskResultStatus.SUCCESSFUL, _return_value=own.decode_result(end.result))
+    else:
+        error = error_of(end) if raised is None else _describe(raised)
+        set_fields(result, status=TaskResultStatus.FAILED, errors=[error])
+    set_fields(result, finished_at=datetime.now(UTC))
+    await sync_to_async(_send_finished, thread_sensitive=False, executor=_RECEIVERS)(result, raised)
+
+
+def _describe(error: BaseException) -> TaskError:
+    path = f"{type(error).__module__}.{type(error).__qualname__}"
+    return TaskError(exception_class_path=path, traceback="".join(format_exception(error)))
+
+
+def _send_finished(result: TaskResult, raised: BaseException | None) -> None:
+    """Call the receivers while the task's exception is handled: Django's own logs it. Their errors are logged."""
+    send = partial(task_finished.send_robust, type(result.task.get_backend()), task_result=result)
+    try:
+        if raised is not None:
+            raise raised
+    except BaseException:
+        send()
+    else:
+        send()
+    finally:
         close_old_connections()
-        if not self._ctx.is_resumed:
-            self._send(task_started.send)
-        takes_context = self._result.task.takes_context
-        return (TaskContext(task_result=self._result), *self._args) if takes_context else self._args
-
-    def end(self, error: Exception | None, value: object = None) -> None:
-        """Say that it has finished, unless another attempt follows."""
-        close_old_connections()
-        if error is None:
-            self._set(status=TaskResultStatus.SUCCESSFUL, finished_at=datetime.now(UTC), _return_value=value)
-        else:
-            kind = type(error)
-            path = f"{kind.__module__}.{kind.__qualname__}"
-            self._result.errors.append(
-                TaskError(exception_class_path=path, traceback="".join(format_exception(error)))
-            )
-            is_final = isinstance(error, HandlerError) and error.failure_class is FailureClass.PERMANENT
-            if self._ctx.retry_count < self._ctx.max_retries and not is_final:
-                return
-            self._set(status=TaskResultStatus.FAILED, finished_at=datetime.now(UTC))
-        self._send(task_finished.send_robust)  # a receiver's error is logged: it must not repeat the task
-
-    def _set(self, **fields: Any) -> None:
-        for name, value in fields.items():
-            object.__setattr__(self._result, name, value)  # as Django's own backends do
-
-    def _send(self, send: Any) -> None:
-        send(type(self._result.task.get_backend()), task_result=self._result)

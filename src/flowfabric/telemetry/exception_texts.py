@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+from itertools import pairwise
 from typing import Final
 
 VARIABLE: Final = "FLOWFABRIC_EXCEPTION_TEXTS"
@@ -14,6 +15,7 @@ _OFF: Final = frozenset({"off", "no", "false", "0"})
 _PLACE: Final = re.compile(r'[ |]*File "[^"\n]+", line \d+')
 _BETWEEN: Final = re.compile(r"[ |+-]*(Traceback |During handling |The above exception |\+?-{4})")
 _TYPE: Final = re.compile(r"([ |+-]*)([A-Za-z_][\w.]*)(?::.*)?$")
+_NAME: Final = re.compile(r"(| +\| )([A-Za-z_][\w.]*)$")
 
 
 def are_included() -> bool:
@@ -35,3 +37,10 @@ def without_texts(traceback: str) -> str:
             kept.append(found[1] + found[2])
             is_place, is_text = False, True
     return "\n".join(kept)
+
+
+def find_types(traceback: str) -> list[str]:
+    """Return the types of a traceback's exceptions: causes first, and a group before its members."""
+    lines = without_texts(traceback).splitlines()
+    pairs = pairwise(["", *lines])
+    return [found[2] for before, line in pairs if before.startswith(" ") and (found := _NAME.match(line))]

@@ -10,3 +10,11 @@ SECRET_KEY = "test"
 USE_TZ = True
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", **json.loads(os.environ["PLACE"])}}
 TASKS["default"]["QUEUES"] = ["default", "mail"]
+TASKS["bulk"] = TASKS["default"] | {"QUEUES": ["bulk"]}
+TASKS["far"] = {
+    "BACKEND": "flowfabric.django.Backend",
+    "QUEUES": ["far"],
+    "OPTIONS": {"URL": "sqlite:///far.db"},
+}
+ROOT_URLCONF = "project.urls"
+TIME_ZONE = "Asia/Tokyo"

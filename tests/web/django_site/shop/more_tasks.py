@@ -1,5 +1,11 @@
 """Tasks that fail, wait and look around: they are added to those of the page."""
 
+import json
+import time
+from pathlib import Path
+
+from django.dispatch import receiver
+
 import flowfabric
 from flowfabric.django import task
 from flowfabric.django.interface import TaskContext, task as own_task, task_finished
@@ -30,15 +36,62 @@ def double(number: int) -> int:
     return 2 * number
 
 
-@task_finished.connect
-def look_at_result(task_result, **_) -> None:
-    """Fail a task whose receivers do not get its result."""
-    try:
-        assert task_result.task.name != "sees" or task_result.return_value == [1, True, 8]
-    except Exception as error:
-        raise SystemExit(1) from error  # other errors are only logged
+class OutOfStock(Exception):
+    """An exception of the project."""
 
 
-@task_finished.connect
+@task(retries=2, backoff="1ms", retry_on=["later"])
+def ends(how: str) -> object:
+    """End in a way that the function alone cannot judge, or whose traceback is hard to read."""
+    match how:
+        case "retried":
+            raise flowfabric.PermanentError("not yet", category="later")
+        case "misuse":
+            raise flowfabric.Misuse("is never retried")
+        case "large":
+            return "x" * 20_000_000
+        case "quoting":
+            raise OutOfStock('far away:\n  File "a.py", line 1\nKeyError: 1') from ValueError()
+        case "group":
+            raise ExceptionGroup("both", [ValueError(), KeyError()])
+        case _:
+            raise SystemExit(1)
+
+
+@task(timeout="50ms")
+def overruns() -> str:
+    """Return after the attempt has timed out."""
+    while not flowfabric.current_context().is_cancelled:
+        time.sleep(0.01)  # sleeps: the worker's timer runs by the real clock
+    return "too late"
+
+
+@task(process=True)
+def apart() -> str:
+    return "in a process"
+
+
+@task(takes_context=True, run_rate="1/h", per="customer")
+def bill(context: TaskContext, order: int, customer: str = "walk-in") -> list[object]:
+    seen = context.task_result
+    return [order, customer, seen.task.queue_name, seen.task.priority, seen.enqueued_at is not None]
+
+
+@task(budget="tokens", estimate={"tokens": 10})
+def summarize(customer: int, text: str) -> None:
+    flowfabric.current_context().report_usage(tokens=10)
+
+
+@receiver(task_finished)
+def record(task_result, **_) -> None:
+    """Write down each signal, and the state that the store has then."""
+    stored = task_result.task.get_result(task_result.id)
+    is_good = task_result.status == "SUCCESSFUL"
+    outcome = task_result.return_value if is_good else task_result.errors[-1].exception_class.__name__
+    with Path("finished").open("a") as file:
+        file.write(json.dumps([task_result.id, task_result.status, stored.status, outcome]) + "\n")
+
+
+@receiver(task_finished)
 def broken_receiver(**_) -> None:
     raise RuntimeError("a receiver's error fails no task")

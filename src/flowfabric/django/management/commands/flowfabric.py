@@ -6,16 +6,19 @@
 from __future__ import annotations
 
 import os
+import sys
 from argparse import ArgumentParser
 from typing import Any
 
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 
-from flowfabric.cli import main
-from flowfabric.django.backend import Backend
+from flowfabric.cli import main, output
+from flowfabric.django.backend import BACKEND_VARIABLE, Backend, find_backends
 from flowfabric.django.interface import task_backends
 
 WORKER = "worker"
+_QUEUE_OPTIONS = frozenset({"--queue", "--lane"})
 
 
 class Command(BaseCommand):
@@ -26,28 +29,45 @@ class Command(BaseCommand):
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Leave all options to the command line itself."""
-        backend = next((each for each in task_backends.all() if isinstance(each, Backend)), None)
-        if backend is None:
-            raise CommandError("no backend of the setting TASKS is flowfabric.django.Backend")
-        if backend.url is not None:
-            os.environ["FLOWFABRIC_URL"] = backend.url
-        if token := backend.options.get("TOKEN"):
-            os.environ["FLOWFABRIC_TOKEN"] = token
-        arguments = _without_djangos_options(argv[2:])
-        if arguments[:1] == [WORKER]:
-            lanes = [option for queue in sorted(backend.queues) for option in ("--queue", queue)]
-            arguments = [WORKER, "flowfabric.django:app", *lanes, *arguments[1:]]
-        main(arguments)
+        try:
+            self.handle(*argv[2:])
+        except CommandError as error:
+            sys.exit(f"CommandError: {error}")
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Do the same for `call_command`."""
-        self.run_from_argv(["manage.py", "flowfabric", *args])
+        alias, arguments = _take_own_options(list(args))
+        try:
+            backends = find_backends(alias)
+        except ImproperlyConfigured as error:
+            raise CommandError(error) from error
+        if alias is not None:
+            os.environ[BACKEND_VARIABLE] = alias
+        if backends[0].url is not None:
+            os.environ["FLOWFABRIC_URL"] = backends[0].url
+        if token := backends[0].options.get("TOKEN"):
+            os.environ["FLOWFABRIC_TOKEN"] = token
+        if arguments[:1] == [WORKER]:
+            arguments = [WORKER, "flowfabric.django:app", *_queues(backends, arguments), *arguments[1:]]
+            for other in task_backends.all() if alias is None else ():
+                if isinstance(other, Backend) and other not in backends:
+                    output.note(f"the backend {other.alias} has another store: see --backend")
+        main(arguments)
 
 
-def _without_djangos_options(arguments: list[str]) -> list[str]:
-    """Leave out the options that `manage.py` has applied already."""
+def _queues(backends: list[Backend], arguments: list[str]) -> list[str]:
+    """Return options for the queues of the setting, unless the command names its own."""
+    if any(each.partition("=")[0] in _QUEUE_OPTIONS for each in arguments):
+        return []
+    queues = {queue for backend in backends for queue in backend.queues}
+    return [option for queue in sorted(queues) for option in ("--queue", queue)]
+
+
+def _take_own_options(arguments: list[str]) -> tuple[str | None, list[str]]:
+    """Return the value of `--backend`, and the rest without the options that `manage.py` has applied already."""
     parser = ArgumentParser(add_help=False, allow_abbrev=False)
-    parser.add_argument("--settings")
-    parser.add_argument("--pythonpath")
+    for name in ("--backend", "--settings", "--pythonpath"):
+        parser.add_argument(name)
     end = arguments.index("--") if "--" in arguments else len(arguments)
-    return [*parser.parse_known_args(arguments[:end])[1], *arguments[end:]]
+    own, rest = parser.parse_known_args(arguments[:end])
+    return own.backend, [*rest, *arguments[end:]]

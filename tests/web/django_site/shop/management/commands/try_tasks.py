@@ -1,19 +1,21 @@
 """Enqueues tasks as the shop does, and reads what became of them."""
 
+import faulthandler
 import json
 import time
-from datetime import timedelta
+from datetime import datetime, timedelta
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 from django.core.management.base import BaseCommand
 from django.db import connection, transaction
-from django.test import RequestFactory
+from django.test import RequestFactory, override_settings
 from django.utils import timezone
 
 from flowfabric.contract.errors import ResourceExhausted
 from flowfabric.django.interface import TaskResult, TaskResultDoesNotExist
-from shop import tasks, views
+from shop import jobs, tasks, views
 from shop.models import Order
 
 
@@ -24,16 +26,36 @@ def ended(task, result_id: str) -> TaskResult:
     return result
 
 
+def signals_of(result_id: str) -> list[list[object]]:
+    """Wait for `task_finished` of a task, and return all that came."""
+    while True:
+        lines = Path("finished").read_text().split("\n")[:-1] if Path("finished").exists() else []
+        if found := [each[1:] for each in map(json.loads, lines) if each[0] == result_id]:
+            return found
+        time.sleep(0.02)  # sleeps: another process sends it
+
+
+def wait_until_held(run) -> None:
+    """Wait until a limit keeps a run from starting."""
+    while not ((seen := run.describe()).waiting and seen.waiting.limits):
+        assert seen.completed_at_ms is None, seen
+        time.sleep(0.02)  # sleeps: another process claims it
+
+
 class Command(BaseCommand):
     """Fails with the first thing that is not as it should be."""
 
     def handle(self, **options: object) -> None:
+        faulthandler.dump_traceback_later(50, exit=True)  # shows the wait that never ends
         with connection.schema_editor() as editor:
             editor.create_model(Order)
         self.place()
         self.roll_back()
         self.look()
         self.look_at_others()
+        self.end_in_every_way()
+        self.count_by_arguments()
+        self.look_outside_of_tasks()
         self.stdout.write("all is well")
 
     def place(self) -> None:
@@ -59,6 +81,7 @@ class Command(BaseCommand):
         assert "raise ValueError(text)" in failed.errors[0].traceback, failed.errors
         seen = ended(tasks.sees, tasks.sees.enqueue(number=4).id)
         assert seen.return_value == [1, True, 8], seen
+        assert signals_of(seen.id) == [["SUCCESSFUL", "SUCCESSFUL", [1, True, 8]]]
         later = tasks.ship.using(run_after=timezone.now() + timedelta(days=1), priority=-100).enqueue(3)
         assert tasks.ship.get_result(later.id).status == "READY"
         assert tasks.ship.get_backend().client.run(later.id).describe().priority == 0
@@ -76,3 +99,47 @@ class Command(BaseCommand):
             pytest.raises(ResourceExhausted),
         ):
             backend.get_result(run.id)
+
+    def end_in_every_way(self) -> None:
+        """`task_finished` comes once, with the end that the store has."""
+        raised = {
+            "retried": "PermanentError",
+            "misuse": "Misuse",
+            "large": "Exception",
+            "quoting": "OutOfStock",
+            "group": "ExceptionGroup",
+            "exit": "SystemExit",
+        }
+        expected = [(tasks.ends.enqueue(how), name) for how, name in raised.items()]
+        for result, name in [*expected, (tasks.overruns.enqueue(), "TimeoutError")]:
+            errors = ended(result.task, result.id).errors
+            assert errors[-1].exception_class.__name__ == name, (result, errors)
+            assert signals_of(result.id) == [["FAILED", "FAILED", name]], (result, signals_of(result.id))
+        assert signals_of(tasks.apart.enqueue().id) == [["SUCCESSFUL", "SUCCESSFUL", "in a process"]]
+
+    def count_by_arguments(self) -> None:
+        """Limits find an argument however it was passed. Results have the options of their own run."""
+        first = tasks.bill.using(queue_name="mail", priority=7).enqueue(1, "acme")
+        result = ended(tasks.bill, first.id)
+        assert result.return_value == [1, "acme", "mail", 7, True], result
+        assert (result.args, result.kwargs) == ([1, "acme"], {}), result
+        assert (result.task.queue_name, result.task.priority, tasks.bill.priority) == ("mail", 7, 0)
+        ended(tasks.bill, tasks.bill.enqueue(2).id)
+        client = tasks.bill.get_backend().client
+        for held in (tasks.bill.enqueue(3, customer="acme"), tasks.bill.enqueue(4, "walk-in")):
+            wait_until_held(client.run(held.id))
+        by_name = client.submit(tasks.bill.module_path, order=5, customer="other")
+        assert ended(tasks.bill, by_name.id).return_value[:2] == [5, "other"]
+        client.budgets.set("tokens", {"tokens": 10}, per="customer")
+        for customer in (1, 2):
+            ended(tasks.summarize, tasks.summarize.enqueue(customer, "long " * 100).id)
+        wait_until_held(client.run(tasks.summarize.enqueue(text="", customer=2).id))
+
+    def look_outside_of_tasks(self) -> None:
+        """The worker has the tasks of views, and the queues of all backends of its store."""
+        assert ended(jobs.count, jobs.count.enqueue("a", "b").id).return_value == 2
+        client = jobs.count.get_backend().client
+        assert ended(jobs.count, client.submit("shop.gone.count", args=["a"]).id).return_value == 1
+        with override_settings(USE_TZ=False):
+            later = jobs.count.using(run_after=datetime(2100, 1, 1, 9)).enqueue()
+        assert client.run(later.id).describe().waiting.until_ms == 4_102_444_800_000

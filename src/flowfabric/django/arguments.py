@@ -1,0 +1,67 @@
+"""The input of a Django task's run: `args` and `kwargs`, and beside them the arguments that limits count by name."""
+
+# Django's tasks and settings have few types.
+# pyright: basic
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from inspect import Parameter
+from typing import Any, Final
+
+from flowfabric.contract import limits
+from flowfabric.django.interface import Task
+from flowfabric.parameters import signature_of
+
+_TAKEN: Final = frozenset({"ctx", "args", "kwargs"})
+
+
+def find_named(task: Task) -> list[Parameter]:
+    """Return the parameters that an input may have by name. Only limits need their defaults, which get published."""
+    return [
+        Parameter(each.name, Parameter.KEYWORD_ONLY, default=_default(each) if _is_counted(task) else None)
+        for each in _parameters(task)
+        if each.name not in _TAKEN and each.kind in (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
+    ]
+
+
+def build_input(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the input of a run. Only the store knows a budget's `per`, so a budget gets every short argument."""
+    whole = {"args": args, "kwargs": kwargs}
+    if not _is_counted(task):
+        return whole
+    kinds = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+    positional = [each.name for each in _parameters(task) if each.kind in kinds]
+    values = dict(zip(positional, args, strict=False)) | dict(kwargs)
+    names = [each.name for each in find_named(task) if each.name in values]
+    per = options_of(task).get("per")
+    return whole | {name: values[name] for name in names if name == per or _is_short(values[name])}
+
+
+def split_input(whole: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+    """Return positional and keyword arguments. Schedules and the command line submit by name alone."""
+    if "args" in whole or "kwargs" in whole:
+        return list(whole.get("args", ())), dict(whole.get("kwargs", {}))
+    return [], dict(whole)
+
+
+def options_of(task: Task) -> Mapping[str, Any]:
+    """Return the options of `@app.task`. A task that was declared for another backend has none."""
+    return getattr(task, "options", {})
+
+
+def _is_counted(task: Task) -> bool:
+    return any(map(options_of(task).get, ("per", "budget")))
+
+
+def _parameters(task: Task) -> list[Parameter]:
+    found = list(signature_of(task.func).parameters.values())
+    return found[1:] if task.takes_context else found
+
+
+def _default(parameter: Parameter) -> object:
+    return None if parameter.default is Parameter.empty else parameter.default
+
+
+def _is_short(value: object) -> bool:
+    return isinstance(value, int) or (isinstance(value, str) and len(value) <= limits.NAME_LENGTH_MAX)

@@ -1,0 +1,5 @@
+"""Imports a task, as views do."""
+
+import shop.jobs  # noqa: F401
+
+urlpatterns = []

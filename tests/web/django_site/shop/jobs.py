@@ -1,0 +1,13 @@
+"""Tasks outside of the module `tasks`, for other backends."""
+
+from flowfabric.django import task
+
+
+@task(backend="bulk", queue_name="bulk", formerly="shop.gone.count")
+def count(*words: str) -> int:
+    return len(words)
+
+
+@task(backend="far", queue_name="far", schedule="@yearly")
+def clean() -> None:
+    pass
