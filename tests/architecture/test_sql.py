@@ -120,3 +120,9 @@ def test_tables_are_named_with_their_schema(path: Path) -> None:
     )
     found = {name for name in UNQUALIFIED.findall(text) if name not in ctes}
     assert not found, found
+
+
+def test_sqlite_has_no_numbered_parameters() -> None:
+    """Python 3.12.0 to 3.12.3 take `?1` for a name, and warn of a sequence of values."""
+    found = files(BACKENDS / "sqlite" / "sql", ".sql")
+    assert found and not [path.name for path in found if re.search(r"\?\d", path.read_text())]

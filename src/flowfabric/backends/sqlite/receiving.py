@@ -46,7 +46,7 @@ class SqliteReceiver:
     async def stamps(self, runs: Sequence[ExecutionId]) -> dict[str, Stamp]:
         """Return the stamps of the runs that are finished and settled, by uuid."""
         uuids = {rows.pack_uuid(run): run[-36:] for run in runs}
-        wanted = b"".join(uuids), str(list(range(1, 16 * len(uuids), 16)))
+        wanted = {"uuids": b"".join(uuids), "offsets": str(list(range(1, 16 * len(uuids), 16)))}
         found = await self._writer.write(lambda transaction: transaction.all(_CREATE["records"], wanted))
         return {
             uuids[uuid]: (record.last_mutation_at_ms, record.history_count, record.retention_due_at_ms)

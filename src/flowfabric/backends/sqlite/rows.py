@@ -6,7 +6,7 @@ Records are JSON of their structs. A reader gets a `Snapshot`: one consistent st
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -54,7 +54,7 @@ class Snapshot:
         """Return the first row, or None."""
         return self.execute(sql, parameters).fetchone()
 
-    def all(self, sql: str, parameters: tuple[Any, ...] = ()) -> list[Any]:
+    def all(self, sql: str, parameters: tuple[Any, ...] | Mapping[str, Any] = ()) -> list[Any]:
         """Return all rows; the statement has its own limit."""
         return self.execute(sql, parameters).fetchall()
 
@@ -160,7 +160,7 @@ def load_documents(
     found: dict[int, dict[DocumentKey, bytes]] = {seq: {} for seq in seqs}
     named = [each for each in wants if each[1] is not None]
     kinds = [kind for kind, key in wants if key is None]
-    lists = [encode(each).decode() for each in (seqs, named, kinds)]
+    lists = {"seqs": encode(seqs).decode(), "named": encode(named).decode(), "kinds": encode(kinds).decode()}
     for seq, kind, key, data in snapshot.execute(_SQL["load_documents"], lists).fetchall():
         found[seq][_KINDS[kind], key] = data
     return found

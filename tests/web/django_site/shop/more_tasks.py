@@ -85,6 +85,8 @@ def summarize(customer: int, text: str) -> None:
 @receiver(task_finished)
 def record(task_result, **_) -> None:
     """Write down each signal, and the state that the store has then."""
+    if not task_result.task.get_backend().supports_get_result:
+        return
     stored = task_result.task.get_result(task_result.id)
     is_good = task_result.status == "SUCCESSFUL"
     outcome = task_result.return_value if is_good else task_result.errors[-1].exception_class.__name__

@@ -17,4 +17,4 @@ WHERE (namespace, key) > (?, ?) ORDER BY namespace, key LIMIT ?;
 
 -- name: records
 -- The uuids are one blob, 16 bytes each, and the JSON array has their offsets in it.
-SELECT e.uuid, e.record FROM json_each(?2) AS at CROSS JOIN execution AS e ON e.uuid = substr(?1, at.value, 16);
+SELECT e.uuid, e.record FROM json_each(:offsets) AS at CROSS JOIN execution AS e ON e.uuid = substr(:uuids, at.value, 16);

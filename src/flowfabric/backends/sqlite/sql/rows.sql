@@ -28,11 +28,11 @@ SELECT data FROM document WHERE seq = ? AND kind = ? AND key = ?;
 -- JSON lists: row numbers, pairs of kind and key, and kinds that are read whole.
 -- name: load_documents
 SELECT d.seq, d.kind, d.key, d.data
-FROM json_each(?2) AS w CROSS JOIN json_each(?1) AS s CROSS JOIN document AS d
+FROM json_each(:named) AS w CROSS JOIN json_each(:seqs) AS s CROSS JOIN document AS d
 WHERE d.seq = s.value AND d.kind = json_extract(w.value, '$[0]') AND d.key = json_extract(w.value, '$[1]')
 UNION ALL
 SELECT d.seq, d.kind, d.key, d.data
-FROM json_each(?3) AS w CROSS JOIN json_each(?1) AS s CROSS JOIN document AS d
+FROM json_each(:kinds) AS w CROSS JOIN json_each(:seqs) AS s CROSS JOIN document AS d
 WHERE d.seq = s.value AND d.kind = w.value;
 
 -- name: load_stream
