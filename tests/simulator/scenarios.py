@@ -430,7 +430,9 @@ def _redone(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
 
 
 def _without_keys(seed: str, events: list[Event]) -> list[Event]:
-    """Return calls that are under way as a fault begins."""
+    """Return calls that are under way as a fault begins. With brief retention, only a key stops a late copy."""
+    if _brief_retention(seed):
+        return []
     chance = random.Random(f"{seed}/keyless")
     faults = [each for each in events if each["act"] == "fault"][:2]
     return [

@@ -52,6 +52,7 @@ from tests.simulator.loop import EPOCH_S, BusyLoop, Loop, Process, RealTimeLoop,
 from tests.simulator.outcome import Outcome, list_runs, read_outcome
 from tests.simulator.persisting import try_once
 from tests.simulator.scenarios import Event
+from tests.simulator.store import RETENTION_MS
 
 STUCK_S = 150
 """Runs are stuck when no task has done anything for so long, with all faults over."""
@@ -98,6 +99,7 @@ def simulate(case: Case, history_file: Path | None = None) -> Report:
     if case.planted:
         planting.plant(case.planted)
     limits.RETENTION_TO_UNDO_MS = RETENTION_TO_UNDO_MS
+    limits.RETENTION_OF_KEYED_FLOW_MS = RETENTION_MS
     ids._minted.clear()
     loop = (RealTimeLoop if case.url else Loop)(case.seed)
     simulation = Simulation(case)

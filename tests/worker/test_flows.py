@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from flowfabric import App, Client, Context, PermanentError, StepFailed, SyncContext, TaskFailed
+from flowfabric.contract.errors import ExecutionNotFound
 from flowfabric.contract.execution import ResultCompleted
 from flowfabric.contract.states import PublicState
 from flowfabric.testing import embedded
@@ -118,6 +119,22 @@ async def test_a_flow_of_tasks() -> None:
         assert await run.result(timeout=20) == "5 quick which?"
         again = await Client(backend).submit(report, idempotency_key="today")
         assert (again.id, again.duplicate) == (run.id, True)
+
+
+@pytest.mark.parametrize("retention_ms", [0, 3_600_000])
+async def test_a_key_outlasts_short_retention(retention_ms, monkeypatch) -> None:
+    """A workflow with a key stays for a day, and one without goes in its time."""
+    monkeypatch.setenv("FF_RETENTION_MS", str(retention_ms))
+    part = app.flow("night").add(quick, prompt="x")
+    async with embedded() as ff, Worker(ff.backend, app):
+        run, plain = await ff.client.submit(part, idempotency_key="nightly"), await ff.client.submit(part)
+        await ff.advance(hours=23)
+        again = await ff.client.submit(part, idempotency_key="nightly")
+        assert (again.id, again.duplicate, await again.result(timeout=20)) == (run.id, True, "quick x")
+        with pytest.raises(ExecutionNotFound):
+            await plain.state()
+        await ff.advance(hours=2)
+        assert not (await ff.client.submit(part, idempotency_key="nightly")).duplicate
 
 
 async def test_a_nightly_flow_may_keep_its_key() -> None:
