@@ -33,7 +33,7 @@ from flowfabric.contract.errors import Misuse
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE
 from flowfabric.pydantic_ai.requests import spend
 from flowfabric.pydantic_ai.units import Schemas, Units, events, handler_here
-from flowfabric.worker.answers import SignalTimeout, Signers
+from flowfabric.worker.answers import SignalTimeout, Signers, encode_about
 from flowfabric.worker.context import Context, SyncContext, current_context
 from flowfabric.worker.errors import Paused, PermanentError
 from flowfabric.worker.input_digests import digest_input
@@ -235,6 +235,9 @@ async def ask_people(
     async def ask(name: str, call: ToolCallPart) -> tuple[bool | ToolDenied, str]:
         about = {"tool": call.tool_name, "arguments": call.args_as_dict()}
         try:
+            if (obstacle := _find_obstacle(name, about)) is not None:
+                ctx.log.warning(f"{name!r} is denied without a question: {obstacle}")
+                return ToolDenied(f"Nobody can approve this call: {obstacle}."), ""
             answer = await ctx.wait_for_signal(name, about=about, signers=signers, timeout=timeout)
         except SignalTimeout:
             return ToolDenied("Nobody has approved this in time."), ""
@@ -255,6 +258,19 @@ async def ask_people(
         approvals={call_id: verdict for call_id, (verdict, _) in answers.items()},
         answered_by={call_id: people for call_id, (_, people) in answers.items() if people},
     )
+
+
+def _find_obstacle(name: str, about: object) -> str | None:
+    """Say why a call cannot be shown whole. People must not approve more than they see."""
+    try:
+        payload = encode_about(name, about)
+    except PermanentError:
+        return "its arguments are no valid JSON"
+    if payload is not None and len(payload.data) > limits.SIGNAL_BYTES_MAX:
+        return (
+            f"its arguments have {len(payload.data)} bytes, and at most {limits.SIGNAL_BYTES_MAX} are shown"
+        )
+    return None
 
 
 class OutsideAnswer(ExternalEventWaiter):

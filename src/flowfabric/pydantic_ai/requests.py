@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, cast
+from typing import Any, Final, cast
 
+import msgspec
 from pydantic_ai.messages import ModelMessage, ModelRequest, SystemPromptPart, UserPromptPart
 from pydantic_ai.usage import RequestUsage
 
 from flowfabric.worker.context import Context, SyncContext, current_context
 
 MICRO: int = 1_000_000
+SHOWN_MAX: Final = 32_000
+"""Characters of a prompt, an answer or a tool's arguments that are copied for people: copies must not fill a step."""
 
 
 def encode_request(recorded: Any, messages: Sequence[ModelMessage]) -> dict[str, Any]:
@@ -21,9 +24,9 @@ def encode_request(recorded: Any, messages: Sequence[ModelMessage]) -> dict[str,
     return {
         "model": response.get("model_name") or "",
         "messages": _prompts(messages),
-        "content": "".join(part["content"] for part in parts if part["part_kind"] == "text"),
+        "content": _excerpt("".join(part["content"] for part in parts if part["part_kind"] == "text")),
         "tool_calls": [
-            {"name": part["tool_name"], "arguments": part["args"]}
+            {"name": part["tool_name"], "arguments": _show_arguments(part["args"])}
             for part in parts
             if part["part_kind"] == "tool-call"
         ],
@@ -45,15 +48,30 @@ def _prompts(messages: Sequence[ModelMessage]) -> list[dict[str, str]]:
         return []
     found: list[dict[str, str]] = []
     if latest.instructions and len(messages) == 1:
-        found.append({"role": "system", "content": latest.instructions})
+        found.append({"role": "system", "content": _excerpt(latest.instructions)})
     for part in latest.parts:
         if isinstance(part, SystemPromptPart | UserPromptPart):
             role = "system" if isinstance(part, SystemPromptPart) else "user"
             texts = [part.content] if isinstance(part.content, str) else part.content
             found.append(
-                {"role": role, "content": "\n".join(each for each in texts if isinstance(each, str))}
+                {
+                    "role": role,
+                    "content": _excerpt("\n".join(each for each in texts if isinstance(each, str))),
+                }
             )
     return found
+
+
+def _show_arguments(arguments: object) -> object:
+    text = arguments if isinstance(arguments, str) else msgspec.json.encode(arguments).decode()
+    return arguments if len(text) <= SHOWN_MAX else _excerpt(text)
+
+
+def _excerpt(text: str) -> str:
+    """Return the start and the end of a long text, without the lone surrogates that JSON cannot have."""
+    if (more := len(text) - SHOWN_MAX) > 0:
+        text = f"{text[: SHOWN_MAX // 2]}\n[{more:,} characters are left out]\n{text[-SHOWN_MAX // 2 :]}"
+    return text.encode(errors="replace").decode()
 
 
 async def spend(usage: RequestUsage) -> None:

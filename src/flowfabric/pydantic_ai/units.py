@@ -34,6 +34,7 @@ from pydantic_ai.messages import AgentStreamEvent, ModelMessage
 from pydantic_ai.tools import RunContext
 from pydantic_ai.usage import RequestUsage
 
+from flowfabric.contract import limits
 from flowfabric.pydantic_ai.requests import encode_request, response_in, spend
 from flowfabric.worker.context import Context, current_context
 from flowfabric.worker.replay.by_input import next_name
@@ -134,7 +135,7 @@ class Units(JournalCallableOperationBackend[None]):
             return encode_request(recorded, cast("list[ModelMessage]", cache_key[1]))
 
         try:
-            found = await ctx.step(next_name(self._name_of(ctx, operation_id, name, cache_key)), unit)
+            found = await ctx.step(next_name(_fit(self._name_of(ctx, operation_id, name, cache_key))), unit)
         except StepFailed as failed:
             _reraise(failed)
         return found["recorded"] if is_request else found
@@ -155,6 +156,12 @@ class Units(JournalCallableOperationBackend[None]):
             return f"{agent}: {event.event_kind} {getattr(event, 'tool_call_id', '')}".rstrip()
         where = f"{run.run_step} {run.tool_call_id or ''}" if run is not None else ""
         return f"{agent}: {name.removeprefix(f'{self._agent_name}__')} {where} {_digest(cache_key)}"
+
+
+def _fit(name: str) -> str:
+    """Shorten a name that no step can have: some providers put a long signature into the id of a tool's call."""
+    is_short = len(name.encode()) <= limits.WAITPOINT_KEY_BYTES_MAX
+    return name if is_short else f"{name[:80]} {hashlib.sha256(name.encode()).hexdigest()[:24]}"
 
 
 def _run_in(cache_key: tuple[object, ...]) -> RunContext[Any] | None:

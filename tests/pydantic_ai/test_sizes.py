@@ -1,0 +1,67 @@
+"""Nothing that is long or odd in a prompt or a tool's call loses the answer of a model."""
+
+import pytest
+from pydantic_ai import Agent
+from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
+from pydantic_ai.models.function import FunctionModel
+
+from flowfabric import App, Context
+from flowfabric.pydantic_ai import FlowFabricDurability
+
+app = App("sizes")
+case = {}
+
+
+def answer(messages, info) -> ModelResponse:
+    case["requests"] += 1
+    parts = [case["call"]] if len(messages) == 1 else [TextPart(str(messages[-1].parts[0].content))]
+    return ModelResponse(parts=parts)
+
+
+agent = Agent(FunctionModel(answer), name="writer", capabilities=[FlowFabricDurability()])
+
+
+@agent.tool_plain
+def count(text: str) -> int:
+    case["calls"] += 1
+    return len(text)
+
+
+@agent.tool_plain(requires_approval=True)
+def save(text: str | float) -> None:
+    case["calls"] += 1
+
+
+@app.task
+async def write(ctx: Context) -> str:
+    result = await agent.run(case["prompt"])
+    await ctx.sleep("start again", 1)
+    return result.output
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    case.update(requests=0, calls=0, prompt="go")
+    return app
+
+
+@pytest.mark.parametrize(
+    ("prompt", "size", "call_id"),
+    [("x" * 3_000_000, 1, "a"), ("half \ud83d", 1, "a"), ("go", 600_000, "a"), ("go", 1, "é" * 3_000)],
+    ids=["long prompt", "surrogate", "long arguments", "long id"],
+)
+def test_each_request_and_call_is_made_once(ff, prompt, size, call_id) -> None:
+    case.update(prompt=prompt, call=ToolCallPart("count", {"text": "x" * size}, tool_call_id=call_id))
+    assert ff.submit(write).result() == str(size)
+    assert (case["requests"], case["calls"]) == (2, 1)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [({"text": "x" * 70_000}, "at most 65536 are shown"), ('{"text": NaN}', "no valid JSON")],
+    ids=["long", "NaN"],
+)
+def test_a_call_that_cannot_be_shown_is_denied(ff, arguments, reason) -> None:
+    case.update(call=ToolCallPart("save", arguments))
+    assert reason in ff.submit(write).result()
+    assert (case["requests"], case["calls"]) == (2, 0)
