@@ -53,3 +53,18 @@ async def test_who_waits_for_something_else_is_not_waited_for() -> None:
         await ff.advance(hours=1)
         assert time.monotonic() - since < 20
         assert started.is_set() and (await run.state()).value == "active"
+
+
+async def test_the_clock_stops_where_a_rate_has_room() -> None:
+    rated, minutes = App("rated"), []
+
+    @rated.task(rate="1/m")
+    async def note() -> None:
+        minutes.append((ff.clock.now_ms() - began_ms) // 60_000)
+
+    async with embedded() as ff, Worker(ff.backend, rated):
+        began_ms = ff.clock.now_ms()
+        for _ in range(12):
+            await ff.client.submit(note)
+        await ff.advance(minutes=10)
+        assert minutes == list(range(10))

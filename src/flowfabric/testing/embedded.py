@@ -20,6 +20,7 @@ from flowfabric.contract.execution import ExecutionCount, ExecutionSettle
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.states import PublicState
 from flowfabric.engine.timers import run_due
+from flowfabric.testing.progress import read_rooms
 from flowfabric.worker.heartbeat import TESTED
 
 MEMORY_URL: Final = "sqlite:///:memory:"
@@ -59,7 +60,7 @@ class Embedded:
         seconds: float = 0,
         milliseconds: float = 0,
     ) -> int:
-        """Move the clock forward, stopping at every time at which something is due to do it then.
+        """Move the clock forward, stopping at every time at which something is due or a limit has room again.
 
         Before the clock moves on, workers finish what they can: a task that waits for something else for longer than
         a second runs on meanwhile.
@@ -83,13 +84,14 @@ class Embedded:
             if now_ms >= self._outlasted_at_ms + OUTLAST_EVERY_MS:
                 await self._outlast(now_ms)
             next_due_ms = (await self.backend.timers.read_due(1)).next_due_at_ms
-            stops = [target_ms, self._outlasted_at_ms + OUTLAST_EVERY_MS]
+            rooms = (await read_rooms(self.backend, now_ms)).values() if TESTED[self.backend] else ()
+            stops = [target_ms, self._outlasted_at_ms + OUTLAST_EVERY_MS, *rooms]
             if next_due_ms is not None and next_due_ms > now_ms:
                 stops.append(next_due_ms)
             now_ms = min(stops)
             self.clock.set(now_ms)
             done = await self.settle()
-            if done:
+            if done or now_ms in rooms:
                 await self._let_work()
             fired += done
         await self._outlast(now_ms)
@@ -116,10 +118,12 @@ class Embedded:
         keepers = tuple(TESTED[self.backend])
         running = {lease_id for keeper in keepers for lease_id in keeper.leases}
         counts = (await self.backend.execution.count(ExecutionCount())).counts
+        held = {key[1:] for key in await read_rooms(self.backend, self.clock.now_ms())}
         under_way = {
             (each.public_state, each.lane, each.kind, each.count)
             for each in counts
             if each.public_state in UNDER_WAY
+            and (each.public_state is PublicState.ACTIVE or (each.lane, each.kind) not in held)
             and any(keeper.serves(each.lane, each.kind) for keeper in keepers)
         }
         return frozenset(running | under_way)

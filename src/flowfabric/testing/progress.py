@@ -36,9 +36,7 @@ class Progress:
     async def next_due_ms(self) -> int | None:
         """Return the store's next timer, or the earlier instant at which a rate or reset has room: that is no timer."""
         timers = await self._backend.timers.read_due(1)
-        held = await self._backend.execution.held(ExecutionHeld())
-        rooms = [each.until_ms or 0 for group in held.groups for each in group.waiting.limits]
-        instants = [timers.next_due_at_ms, *(each for each in rooms if each > timers.now_ms)]
+        instants = [timers.next_due_at_ms, *(await read_rooms(self._backend, timers.now_ms)).values()]
         return min((each for each in instants if each is not None), default=None)
 
     async def find_question(self, run: Run[Any]) -> str | None:
@@ -113,6 +111,15 @@ class Progress:
                     return False
         self._quiet_since = page.next_cursor
         return True
+
+
+async def read_rooms(backend: Backend, now_ms: int) -> dict[tuple[str, str, str], int]:
+    """Return when a rate or reset next has room for the runs that it holds, by namespace, queue and task."""
+    rooms: dict[tuple[str, str, str], int] = {}
+    for group in (await backend.execution.held(ExecutionHeld())).groups:
+        if later := [at_ms for each in group.waiting.limits if (at_ms := each.until_ms or 0) > now_ms]:
+            rooms |= {(group.namespace, group.lane, kind): min(later) for kind in group.kinds}
+    return rooms
 
 
 def _asks(wait: SuspensionInfo) -> bool:
