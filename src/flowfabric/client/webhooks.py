@@ -57,7 +57,7 @@ def verify_webhook(
         if f"{prefix}signature" in known:
             return _standard(body, known, prefix, secret, at, allowed_s)
     if "stripe-signature" in known:
-        return _stripe(body, known["stripe-signature"], secret, at, allowed_s)
+        return _stripe(body, known["stripe-signature"], secret.strip(), at, allowed_s)
     if "x-hub-signature-256" in known:
         _check(known["x-hub-signature-256"].split(","), f"sha256={_hex(secret.encode(), body)}")
         return _id_of(body)
