@@ -111,7 +111,9 @@ def test_the_body_is_what_arrived() -> None:
         verify_webhook(text, headers, secret)
 
 
-@pytest.mark.parametrize(("body", "headers", "secret", "found"), [STANDARD, STRIPE], ids=["standard", "stripe"])
+@pytest.mark.parametrize(
+    ("body", "headers", "secret", "found"), [STANDARD, STRIPE], ids=["standard", "stripe"]
+)
 def test_a_secret_from_a_file_may_end_with_its_line(body, headers, secret, found) -> None:
     """GitHub's secrets are chosen by people, and may have spaces."""
     assert verify_webhook(body, headers, f"{secret}\r\n", now=1614265330) == found

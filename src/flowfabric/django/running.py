@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import importlib
+import logging
 import os
 import socket
 from collections.abc import Callable, Mapping
@@ -56,12 +57,23 @@ _OF_EVERY_RUNNER: Final = (
 )
 _RECEIVERS: Final = ThreadPoolExecutor(32, "flowfabric-receiver")
 """Slow receivers of `task_finished` must not take the threads that the event loop needs."""
+_root_logging: Final[list[tuple[list[logging.Handler], int]]] = []
+
+
+def keep_logging() -> None:
+    """Have `app_of` put back the root handlers of the setting LOGGING, which the command line replaces before."""
+    config = settings.LOGGING if isinstance(settings.LOGGING, dict) else {}
+    if logging.root.handlers and {"root", ""} & {*config, *config.get("loggers", ())}:
+        _root_logging.append((logging.root.handlers[:], logging.root.level))
 
 
 def app_of() -> App:
     """Make an app of the project's tasks."""
     if not apps.ready:
         django.setup()
+    if _root_logging:
+        logging.root.handlers, level = _root_logging.pop()
+        logging.root.setLevel(level)
     alias = os.environ.get(BACKEND_VARIABLE)
     served = {each.alias for each in find_backends(alias)} if alias else None
     app = App("django")

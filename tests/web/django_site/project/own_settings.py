@@ -18,3 +18,9 @@ TASKS["far"] = {
 }
 ROOT_URLCONF = "project.urls"
 TIME_ZONE = "Asia/Tokyo"
+LOGGING = {
+    "version": 1,
+    "disable_existing_loggers": False,
+    "handlers": {"file": {"class": "logging.FileHandler", "filename": "shop.log", "delay": True}},
+    "root": {"handlers": ["file"], "level": "WARNING"},
+}

@@ -1,10 +1,13 @@
 """Tasks outside of the module `tasks`, for other backends."""
 
+import logging
+
 from flowfabric.django import task
 
 
 @task(backend="bulk", queue_name="bulk", formerly="shop.gone.count")
 def count(*words: str) -> int:
+    logging.getLogger(__name__).warning("counting %s", words)
     return len(words)
 
 

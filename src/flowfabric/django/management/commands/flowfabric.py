@@ -16,6 +16,7 @@ from django.core.management.base import BaseCommand, CommandError
 from flowfabric.cli import main, output
 from flowfabric.django.backend import BACKEND_VARIABLE, Backend, find_backends
 from flowfabric.django.interface import task_backends
+from flowfabric.django.running import keep_logging
 
 WORKER = "worker"
 _QUEUE_OPTIONS = frozenset({"--queue", "--lane"})
@@ -48,6 +49,7 @@ class Command(BaseCommand):
         if token := backends[0].options.get("TOKEN"):
             os.environ["FLOWFABRIC_TOKEN"] = token
         if arguments[:1] == [WORKER]:
+            keep_logging()
             arguments = [WORKER, "flowfabric.django:app", *_queues(backends, arguments), *arguments[1:]]
             for other in task_backends.all() if alias is None else ():
                 if isinstance(other, Backend) and other not in backends:

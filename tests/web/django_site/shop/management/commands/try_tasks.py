@@ -138,6 +138,7 @@ class Command(BaseCommand):
     def look_outside_of_tasks(self) -> None:
         """The worker has the tasks of views, and the queues of all backends of its store."""
         assert ended(jobs.count, jobs.count.enqueue("a", "b").id).return_value == 2
+        assert "counting ('a', 'b')" in Path("shop.log").read_text(), "the setting LOGGING counts"
         client = jobs.count.get_backend().client
         assert ended(jobs.count, client.submit("shop.gone.count", args=["a"]).id).return_value == 1
         with override_settings(USE_TZ=False):
