@@ -7,7 +7,7 @@ from pathlib import Path
 from django.dispatch import receiver
 
 import flowfabric
-from flowfabric.django import task
+from flowfabric.django import Backend, task
 from flowfabric.django.interface import TaskContext, task as own_task, task_finished
 
 
@@ -82,11 +82,9 @@ def summarize(customer: int, text: str) -> None:
     flowfabric.current_context().report_usage(tokens=10)
 
 
-@receiver(task_finished)
+@receiver(task_finished, sender=Backend)
 def record(task_result, **_) -> None:
     """Write down each signal, and the state that the store has then."""
-    if not task_result.task.get_backend().supports_get_result:
-        return
     stored = task_result.task.get_result(task_result.id)
     is_good = task_result.status == "SUCCESSFUL"
     outcome = task_result.return_value if is_good else task_result.errors[-1].exception_class.__name__
@@ -94,6 +92,6 @@ def record(task_result, **_) -> None:
         file.write(json.dumps([task_result.id, task_result.status, stored.status, outcome]) + "\n")
 
 
-@receiver(task_finished)
+@receiver(task_finished, sender=Backend)
 def broken_receiver(**_) -> None:
     raise RuntimeError("a receiver's error fails no task")
