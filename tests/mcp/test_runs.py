@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
-from typing import Any
+from typing import Any, TypedDict
 
+import msgspec
 import pytest
 from mcp import Client, MCPError
 from mcp.client.extension import ClaimContext, ClientExtension, ResultClaim
@@ -15,7 +16,7 @@ from mcp.server.auth.provider import AccessToken
 from mcp.server.mcpserver import MCPServer
 from mcp_types import MISSING_REQUIRED_CLIENT_CAPABILITY, CallToolResult, ElicitResult
 
-from flowfabric import App, Context, PermanentError, TaskCancelled, TaskFailed
+from flowfabric import App, Context, File, PermanentError, TaskCancelled, TaskFailed
 from flowfabric.mcp import Runs
 from flowfabric.mcp.runs import CANCEL, GET, IDENTIFIER, UPDATE, Answers, Handle, Task, TaskParams
 from flowfabric.testing import Embedded, embedded
@@ -253,3 +254,39 @@ async def test_a_task_is_its_clients_own(ff: Embedded) -> None:
         with pytest.raises(MCPError) as refused:
             await client.session.request(GET, task)
         assert refused.value.error.code == MISSING_REQUIRED_CLIENT_CAPABILITY
+
+
+class Item(msgspec.Struct):
+    count: int
+
+
+class Order(TypedDict):
+    items: list[Item]
+
+
+class Tree(msgspec.Struct):
+    below: list[Tree]
+
+
+typed = App("typed")
+
+
+@typed.task
+def pack(order: Order, tree: Tree | None = None, label: File | None = None, **extras: int) -> list[object]:
+    return [order["items"][0].count, tree and len(tree.below), label, extras]
+
+
+@pytest.mark.parametrize("extensions", [[], [Tasks()]], ids=["waiting", "with tasks"])
+async def test_every_argument_arrives_or_is_refused(ff: Embedded, extensions) -> None:
+    """Also of types that pydantic does not know."""
+    server = MCPServer("shop", extensions=[Runs(ff.client, typed)])
+    async with Worker(ff.backend, typed), Client(server, extensions=extensions) as client:
+        order = (await client.list_tools()).tools[0].input_schema["properties"]["order"]
+        assert order["properties"]["items"]["items"]["required"] == ["count"]
+        arguments = {"order": {"items": [{"count": 2}]}, "tree": {"below": [{"below": []}]}}
+        assert (await client.call_tool("pack", arguments)).content[0].text == "[2,1,null,{}]"
+        assert (await client.call_tool("pack", arguments | {"a": 1})).content[0].text == '[2,1,null,{"a":1}]'
+        assert (await client.call_tool("pack", {"order": {"items": [{}]}})).is_error
+    async with connected(ff, *extensions) as client:
+        result = await client.call_tool("refund", {"cents": 5, "currancy": "USD"})
+        assert result.is_error and "no argument currancy" in result.content[0].text

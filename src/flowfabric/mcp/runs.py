@@ -44,6 +44,7 @@ from flowfabric.contract.execution import ExecutionSnapshot
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.transient import TRANSIENT
 from flowfabric.mcp.questions import Questions
+from flowfabric.mcp.schemas import annotate_for_pydantic
 from flowfabric.worker import App
 from flowfabric.worker.task import AnyTask
 
@@ -143,10 +144,15 @@ class Runs(Extension):
         self, params: CallToolRequestParams, ctx: Context, call_next: CallNext
     ) -> HandlerResult:
         """Answer with a handle if the client can use it."""
-        if params.name not in self._tasks or not _knows_tasks(ctx):
+        called, arguments = self._tasks.get(params.name), dict(params.arguments or {})
+        if called is None:
             return await call_next(ctx)
+        if not _knows_tasks(ctx):
+            # The server would drop arguments that the tool does not name; the submit takes or refuses them.
+            is_named = arguments.keys() <= set(called.signature.names)
+            return await (call_next(ctx) if is_named else self._call(called, arguments))
         try:
-            async with self._run_for_call(self._tasks[params.name], dict(params.arguments or {})) as run:
+            async with self._run_for_call(called, arguments) as run:
                 task = await self._state(run, ctx)
         except FlowFabricError as error:
             return _error_result(error.message)
@@ -167,15 +173,18 @@ class Runs(Extension):
                     await run.cancel("the client has given up the call")
                 raise
 
+    async def _call(self, task: AnyTask, arguments: dict[str, Any]) -> CallToolResult:
+        try:
+            async with self._run_for_call(task, arguments) as run:
+                return _result(await run.result())
+        except FlowFabricError as error:
+            return _error_result(error.message)
+
     def _tool(self, task: AnyTask) -> Callable[..., Any]:
         async def call(**arguments: Any) -> CallToolResult:
-            try:
-                async with self._run_for_call(task, arguments) as run:
-                    return _result(await run.result())
-            except FlowFabricError as error:
-                return _error_result(error.message)
+            return await self._call(task, arguments)
 
-        hints = task.signature.annotations
+        hints = {name: annotate_for_pydantic(each) for name, each in task.signature.annotations.items()}
         parameters = inspect.signature(task.function).parameters.values()
         own = [each.replace(annotation=hints[each.name]) for each in parameters if each.name in hints]
         setattr(call, "__signature__", inspect.Signature(own))  # noqa: B010 -- functions have none in their type

@@ -6,7 +6,7 @@ It has some operations, with some of their fields, so that they take little cont
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import msgspec
 from mcp.server.context import ServerRequestContext
@@ -29,6 +29,7 @@ from flowfabric.contract.errors import FlowFabricError, Misuse
 from flowfabric.contract.manifest import Kind, Repeatable, Scope
 from flowfabric.contract.operations import OPERATIONS, Operation
 from flowfabric.contract.values import command_of, route_of
+from flowfabric.mcp.schemas import inline_references
 from flowfabric.server import openapi
 from flowfabric.version import VERSION
 
@@ -77,7 +78,7 @@ def _tool(operation: Operation, fields: tuple[str, ...], item: Json, schemas: Js
     known: Json = {part["name"]: part["schema"] for part in item.get("parameters", ())}
     needed: list[str] = [part["name"] for part in item.get("parameters", ()) if part.get("required")]
     if "requestBody" in item:
-        body = _inline_references(item["requestBody"]["content"][openapi.JSON]["schema"], schemas)
+        body = inline_references(item["requestBody"]["content"][openapi.JSON]["schema"], schemas)
         known |= body.get("properties", {})
         needed += body.get("required", [])
     return Tool(
@@ -85,7 +86,7 @@ def _tool(operation: Operation, fields: tuple[str, ...], item: Json, schemas: Js
         description=f"{operation.summary}\n{operation.description}".strip(),
         input_schema={
             "type": "object",
-            "properties": {name: _inline_references(known[name], schemas) for name in fields},
+            "properties": {name: inline_references(known[name], schemas) for name in fields},
             "required": [name for name in needed if name in fields],
         },
         annotations=ToolAnnotations(
@@ -95,18 +96,6 @@ def _tool(operation: Operation, fields: tuple[str, ...], item: Json, schemas: Js
             open_world_hint=False,
         ),
     )
-
-
-def _inline_references(schema: Any, schemas: Json) -> Any:
-    """Put what a schema refers to in its place: that of a tool stands alone."""
-    if isinstance(schema, list):
-        return [_inline_references(each, schemas) for each in cast("list[Any]", schema)]
-    if not isinstance(schema, dict):
-        return schema
-    known = cast("Json", schema)
-    if "$ref" in known:
-        return _inline_references(schemas[known["$ref"].rpartition("/")[2]], schemas)
-    return {name: _inline_references(each, schemas) for name, each in known.items()}
 
 
 async def call(client: Client, name: str, arguments: Mapping[str, Any]) -> str:
