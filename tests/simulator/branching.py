@@ -180,6 +180,8 @@ class Branching:
         try:
             return [await self.do(item["items"][1])]
         finally:
+            if branch.done() and not branch.cancelled() and branch.exception():
+                self.note("drops_a_failure")
             branch.cancel()
 
     async def do_pool(self, item: Item) -> Any:

@@ -422,7 +422,9 @@ def check_warnings(outcome: Outcome, history: History) -> None:
         is_limited = "the time limit in line" in found[1] and history.counts[found[2], "note limits"]
         is_left = "had not ended when" in found[1] and history.counts[found[2], "note leaves_behind"]
         is_racy = " came before " in found[1] and history.counts[found[2], "note has_threads"]
-        may_detour = history.counts[found[2], "note holds"] or history.counts[found[2], "note limits"]
+        may_detour = any(
+            history.counts[found[2], f"note {each}"] for each in ("holds", "limits", "drops_a_failure")
+        )
         is_racy = is_racy or ("got its number after" in found[1] and may_detour)
         if not (is_idle or is_limited or is_left or is_racy) and not _is_left_by_gather(
             history, found[2], found[1]
