@@ -86,6 +86,8 @@ class Backend(BaseTaskBackend):
     def task_class(**fields: Any) -> Task:
         """Make a task; what Django has no field for is an option of FlowFabric's."""
         options = {name: fields.pop(name) for name in OPTIONS.intersection(fields)}
+        if queue := options.pop("queue", None):  # the name that `@app.task` has for it
+            fields["queue_name"] = queue
         task = FlowFabricTask(**fields, options=options)
         DECLARED[task.module_path] = task
         return task

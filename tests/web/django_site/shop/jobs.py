@@ -5,7 +5,7 @@ import logging
 from flowfabric.django import task
 
 
-@task(backend="bulk", queue_name="bulk", formerly="shop.gone.count")
+@task(backend="bulk", queue="bulk", formerly="shop.gone.count")
 def count(*words: str) -> int:
     logging.getLogger(__name__).warning("counting %s", words)
     return len(words)
