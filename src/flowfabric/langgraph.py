@@ -314,6 +314,6 @@ def _readable_form(value: Any) -> Any:
 
     with suppress(Exception):  # models are the application's
         shown = to_jsonable_python(value, fallback=describe, bytes_mode="base64")
-        if len(msgspec.json.encode(shown)) <= SHOWN_MAX:
-            return shown
+        if len(data := msgspec.json.encode(shown)) <= SHOWN_MAX:
+            return msgspec.json.decode(data)  # with null for NaN, which a step would refuse
     return None

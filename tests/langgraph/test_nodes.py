@@ -232,3 +232,19 @@ def test_a_result_that_cannot_be_read_is_no_reason_for_another_try(ff: Any, monk
 async def test_outside_of_tasks_nothing_changes() -> None:
     """A graph is tested as before."""
     assert (await graphs["local"].ainvoke({"found": []}))["found"][0].town == "Rome"
+
+
+@app.task
+async def scores(ctx: Context) -> str:
+    async def score(_: dict) -> dict:
+        return {"scores": [float("nan"), float("-inf"), 0.5]}
+
+    found = (
+        await StateGraph(dict).add_node("score", once(score)).add_edge(START, "score").compile().ainvoke({})
+    )
+    await ctx.sleep("start again", 1)
+    return str(found["scores"])
+
+
+def test_numbers_that_json_lacks_are_kept(ff: Any) -> None:
+    assert ff.submit(scores).result() == "[nan, -inf, 0.5]"
