@@ -91,6 +91,19 @@ def read(model: type[Model], value: Any) -> Any:
         raise
 
 
+def construct(annotation: Any, data: bytes) -> Any:
+    """Build a model without validation, if it has a way of its own for that and wrote these fields. Else return None.
+
+    OpenAI's client builds its answers so: servers send values that their types do not list yet.
+    """
+    model: Any = as_model(annotation)
+    if model is None or model.model_construct.__module__.startswith("pydantic."):
+        return None
+    value: Any = msgspec.json.decode(data)
+    needed = {field.alias or name for name, field in model.model_fields.items() if field.is_required()}
+    return model.model_construct(**value) if isinstance(value, dict) and needed <= {*value} else None
+
+
 def as_read(annotation: Any, value: Any) -> Any:
     """Give what models have written, also inside of others and of containers, the names that they read."""
     model = as_model(annotation)

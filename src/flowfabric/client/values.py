@@ -169,6 +169,15 @@ class TypedDecoder:
                 raise ValueError(models.message_of(error)) from error
             raise
 
+    def decode_result(self, data: bytes) -> Any:
+        """Do the same for a value that the program itself has returned. Its library may not have validated it."""
+        try:
+            return self.decode(data)
+        except ValueError:
+            if (unchecked := models.construct(self._annotation, data)) is None:
+                raise
+            return unchecked
+
 
 def _foreign_type(annotation: Any) -> type | None:
     """Return a class inside an annotation that no hook can decode, if there is one."""

@@ -8,7 +8,7 @@ import importlib
 import inspect
 import sys
 import typing
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
 from functools import partial, reduce
 from types import FunctionType, UnionType
@@ -38,7 +38,7 @@ def decode_step(name: str, function: Callable[..., Any], payload: Payload) -> An
     if payload.content_type != JSON_CONTENT_TYPE:
         return payload.data
     try:
-        return _decoder_of(function).decode(payload.data)
+        return _decoder_of(function).decode_result(payload.data)
     except ValueError as error:
         raise RetryableError(
             f"{name_of(function)} is annotated to return something else than it returned in step {name!r}: {error}. "
@@ -111,10 +111,13 @@ def _made_for(function: Any) -> TypedDecoder:
 
 
 def _type_after_await(annotation: Any) -> Any:
-    """Return the type of a result after `await`: a plain function may return an awaitable, or either."""
+    """Return the type of a result after `await`: a plain function may return an awaitable, or either.
+
+    Clients of language models return an answer or a stream. Only the answer can be kept.
+    """
     kind, parts = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
     if kind in (typing.Union, UnionType):
-        members = tuple(map(_type_after_await, parts))
+        members = tuple(map(_type_after_await, [each for each in parts if not _is_stream(each)] or parts))
         return (
             annotation
             if members == parts
@@ -125,6 +128,11 @@ def _type_after_await(annotation: Any) -> Any:
     if kind in (Awaitable, Coroutine, asyncio.Future, asyncio.Task):
         return parts[-1] if parts else Any
     return annotation
+
+
+def _is_stream(annotation: Any) -> bool:
+    kind = typing.get_origin(annotation) or annotation
+    return isinstance(kind, type) and issubclass(kind, Iterator | AsyncIterator)
 
 
 # Annotations ----------------------------------------------------------------------------------------------------------
