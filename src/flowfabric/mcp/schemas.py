@@ -29,7 +29,7 @@ def annotate_for_pydantic(annotation: Any) -> Any:
     except PydanticUserError:
         whole = input_schema({"value": annotation}, {}, takes_more=False)
         try:
-            schema = inline_references(whole["properties"]["value"], whole.get("$defs", {}))
+            schema: dict[str, Any] = inline_references(whole["properties"]["value"], whole.get("$defs", {}))
         except RecursionError:  # the type contains itself
             schema = {}
         return Annotated[Any, WithJsonSchema(schema)]
