@@ -35,6 +35,7 @@ from pydantic_ai.tools import RunContext
 from pydantic_ai.usage import RequestUsage
 
 from flowfabric.contract import limits
+from flowfabric.contract.step import short_name
 from flowfabric.pydantic_ai.requests import encode_request, response_in, spend
 from flowfabric.worker.context import Context, current_context
 from flowfabric.worker.replay.by_input import next_name
@@ -161,7 +162,7 @@ class Units(JournalCallableOperationBackend[None]):
 def _fit(name: str) -> str:
     """Shorten a name that no step can have: some providers put a long signature into the id of a tool's call."""
     is_short = len(name.encode()) <= limits.WAITPOINT_KEY_BYTES_MAX
-    return name if is_short else f"{name[:80]} {hashlib.sha256(name.encode()).hexdigest()[:24]}"
+    return name if is_short else f"{name[:80]} {short_name(name)}"
 
 
 def _run_in(cache_key: tuple[object, ...]) -> RunContext[Any] | None:
