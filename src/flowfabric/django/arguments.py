@@ -18,10 +18,10 @@ _TAKEN: Final = frozenset({"ctx", "args", "kwargs"})
 
 def find_named(task: Task) -> list[Parameter]:
     """Return the parameters that an input may have by name. Only limits need their defaults, which get published."""
+    is_counted = _is_counted(task)
     return [
-        Parameter(each.name, Parameter.KEYWORD_ONLY, default=_default(each) if _is_counted(task) else None)
-        for each in _parameters(task)
-        if each.name not in _TAKEN and each.kind in (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
+        Parameter(each.name, Parameter.KEYWORD_ONLY, default=_default(each) if is_counted else None)
+        for each in filter(_has_own_name, _parameters(task))
     ]
 
 
@@ -30,10 +30,11 @@ def build_input(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> d
     whole = {"args": args, "kwargs": kwargs}
     if not _is_counted(task):
         return whole
+    parameters = _parameters(task)
     kinds = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
-    positional = [each.name for each in _parameters(task) if each.kind in kinds]
+    positional = [each.name for each in parameters if each.kind in kinds]
     values = dict(zip(positional, args, strict=False)) | dict(kwargs)
-    names = [each.name for each in find_named(task) if each.name in values]
+    names = [each.name for each in parameters if _has_own_name(each) and each.name in values]
     per = options_of(task).get("per")
     return whole | {name: values[name] for name in names if name == per or _is_short(values[name])}
 
@@ -57,6 +58,11 @@ def _is_counted(task: Task) -> bool:
 def _parameters(task: Task) -> list[Parameter]:
     found = list(signature_of(task.func).parameters.values())
     return found[1:] if task.takes_context else found
+
+
+def _has_own_name(parameter: Parameter) -> bool:
+    kinds = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
+    return parameter.kind in kinds and parameter.name not in _TAKEN
 
 
 def _default(parameter: Parameter) -> object:
