@@ -153,7 +153,7 @@ def _begin(
 
 
 def _result_so_far(task: Task, lease: Lease, whole: Mapping[str, Any]) -> TaskResult:
-    began = instant(lease.lease_expires_at_ms - lease.lease_ttl_ms)
+    began = instant(lease.granted_at_ms)
     return result_of(
         as_enqueued(task, task.backend, lease.lane, lease.priority),
         lease.execution_id,

@@ -80,7 +80,7 @@ class HeldLease:
         self.renewed_at: float = obtained_at
         self.asked_at: float = obtained_at
         """When a renewal was last asked for."""
-        self.store_offset_ms: float = lease.lease_expires_at_ms - lease.lease_ttl_ms - self.now() * 1_000
+        self.store_offset_ms: float = lease.granted_at_ms - self.now() * 1_000
         """Add to the monotonic clock, in milliseconds, to get the store's clock."""
         self.failures: int = 0
         self.renewing: bool = False

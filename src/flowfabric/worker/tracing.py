@@ -39,14 +39,13 @@ async def record_wait(stores: Stores, lease: Lease) -> None:
     if lease.traceparent is None or lease.resumed or not trace.is_on():
         return
     since_ms = lease.created_at_ms
-    claimed_at_ms = lease.lease_expires_at_ms - lease.lease_ttl_ms
     if lease.attempt_index > 0:
         earlier = AttemptDescribe(execution_id=lease.execution_id, attempt_index=lease.attempt_index - 1)
         try:
-            since_ms = (await stores.attempt.describe(earlier)).ended_at_ms or claimed_at_ms
+            since_ms = (await stores.attempt.describe(earlier)).ended_at_ms or lease.granted_at_ms
         except FlowFabricError:
             return  # a trace is worth no more than one try
-    trace.tell(f"wait {lease.kind}", lease.traceparent, since_ms, claimed_at_ms, _attributes(lease))
+    trace.tell(f"wait {lease.kind}", lease.traceparent, since_ms, lease.granted_at_ms, _attributes(lease))
 
 
 def _attributes(lease: Lease) -> dict[str, trace.Attribute]:

@@ -153,7 +153,7 @@ class ClaimsAnywhere:
         if first.lease_id not in place.ids:
             # It is older than the latest look, which has said what became of it.
             return ()
-        late_ms = time.monotonic() * 1_000 + place.ahead_ms - (first.lease_expires_at_ms - first.lease_ttl_ms)
+        late_ms = time.monotonic() * 1_000 + place.ahead_ms - first.granted_at_ms
         if late_ms > LATE_MS:
             leases = await renew_all(leases, self._renew)
         place.is_in_line = False
