@@ -1,5 +1,7 @@
 """Methods of a language model's client as steps. Its answers are pydantic models that it does not validate."""
 
+import json
+
 import httpx2
 import pytest
 from openai import AsyncOpenAI
@@ -30,6 +32,16 @@ async def ask(ctx: Context, has_changed: bool = False) -> ChatCompletion:
     return found
 
 
+@app.task
+async def converse(ctx: Context) -> None:
+    async with AsyncOpenAI(
+        api_key="none", http_client=httpx2.AsyncClient(transport=httpx2.MockTransport(serve))
+    ) as client:
+        found = await ctx.step("ask", client.chat.completions.create, model="m", messages=[])
+        await ctx.sleep("start again", 1)
+        await client.chat.completions.create(model="m", messages=[found.choices[0].message])
+
+
 @pytest.fixture
 def flowfabric_app() -> App:
     requests.clear()
@@ -48,3 +60,11 @@ def test_an_answer_comes_back_as_the_client_built_it(ff, reason, tier, caplog) -
 def test_the_result_of_another_function_is_no_answer(ff) -> None:
     with pytest.raises(TaskFailed, match="step_decode_error"):
         ff.submit(ask, has_changed=True).result()
+
+
+@pytest.mark.parametrize("reason", ["stop", "eos"])
+def test_an_answer_is_sent_back_as_it_came(ff, reason) -> None:
+    message = {"role": "assistant", "content": "sun", "refusal": None}
+    answer.update(USUAL, choices=[{"index": 0, "finish_reason": reason, "message": message}])
+    ff.submit(converse).result()
+    assert json.loads(requests[-1].content)["messages"] == [message]

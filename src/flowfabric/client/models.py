@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 import types
 import typing
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import cache
 from typing import Annotated, Any, Final, Protocol, cast
 
@@ -18,6 +18,7 @@ from flowfabric.contract import payloads
 
 ROOT: Final = "\0root"
 """The name of a root model's only field in `written_fields`: it has none in JSON."""
+SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 _MASK: Final = "**********"
 """Secrets are serialised as this text."""
 
@@ -226,6 +227,37 @@ def write(model: Model, *, whole: bool) -> bytes:
     if whole and any(kind.__subclasses__() for kind in _models_in(type(model))):
         _check_subclasses(model, text)
     return text.encode()
+
+
+def has_unset(value: Any) -> bool:
+    """Say whether a value is a model with fields that were never set."""
+    kind = as_model(value.__class__)
+    return kind is not None and not kind.model_fields.keys() <= value.model_fields_set
+
+
+def write_set_fields(model: Model) -> bytes:
+    """Write a model without the fields that were never set and have the default None."""
+    return model.model_dump_json(by_alias=True, exclude=find_unset(model), warnings=False).encode()
+
+
+def find_unset(value: Any) -> dict[Any, Any]:
+    """Return such fields of all models in a value, as pydantic's `exclude` takes them."""
+    kind, unset = as_model(value.__class__), set[str]()
+    parts: Iterable[tuple[Any, object]]
+    if getattr(kind, "__pydantic_root_model__", False):
+        return find_unset(value.root)
+    if kind is not None:
+        parts, fields = cast("dict[str, Any]", vars(value)).items(), kind.model_fields
+        unset = {name for name in fields.keys() - value.model_fields_set if fields[name].default is None}
+    elif isinstance(value, dict):
+        parts = cast("dict[Any, Any]", value).items()
+    else:
+        parts = enumerate(cast("list[Any]", value)) if isinstance(value, list | tuple) else ()
+    return {
+        place: found
+        for place, part in parts
+        if (found := place in unset if part is None else type(part) not in SCALARS and find_unset(part))
+    }
 
 
 def written_fields(model: Any) -> dict[str, Any]:

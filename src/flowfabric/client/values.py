@@ -6,7 +6,7 @@ A `TypedDecoder` is built once per annotation, at decoration time, and refuses t
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
@@ -71,6 +71,11 @@ def _encode_hook(value: Any, *, whole: bool = False) -> Any:
     return found
 
 
+def _encode_set_fields(value: Any) -> Any:
+    is_model = models.as_model(type(value)) is not None
+    return msgspec.Raw(models.write_set_fields(value)) if is_model else _encode_hook(value)
+
+
 def _has_changed(value: Any, found: Any) -> bool:
     """Say whether a conversion has lost something, as of a masked text, of nanoseconds or of `pandas.NaT`."""
     if getattr(found, "tzinfo", None) is not None:
@@ -87,6 +92,7 @@ _OTHER_VERSION_PYDANTIC: Final = frozenset(
 )
 _ENCODER: Final = msgspec.json.Encoder(enc_hook=_encode_hook)
 _WHOLE_ENCODER: Final = msgspec.json.Encoder(enc_hook=partial(_encode_hook, whole=True))
+_SET_FIELDS_ENCODER: Final = msgspec.json.Encoder(enc_hook=_encode_set_fields)
 
 
 def encode_json(value: object, *, whole: bool = False) -> bytes:
@@ -119,7 +125,7 @@ def is_of_another_version(error: BaseException | None) -> bool:
 class TypedDecoder:
     """Decodes JSON into one annotated type, strictly: a string is not a number."""
 
-    __slots__ = ("_adapter", "_annotation", "_decoder")
+    __slots__ = ("_adapter", "_annotation", "_decoder", "_has_models")
 
     def __init__(self, annotation: Any, what: str) -> None:
         """Build a decoder for `annotation`; `what` names its place in messages (`argument path of task f`).
@@ -129,15 +135,17 @@ class TypedDecoder:
         self._annotation: Any = annotation
         self._adapter: Any = None
         self._decoder: Any = None
+        self._has_models: bool = True
         try:
             self._decoder = msgspec.json.Decoder(annotation, dec_hook=_decode_hook)
-            foreign = _foreign_type(annotation)
+            classes = [*_custom_classes(annotation)]
         except (TypeError, NameError) as error:
             self._adapter = models.adapter_of(annotation)
             if self._adapter is None:
                 raise Misuse(f"{what}: {error}") from error
             return
-        if foreign is not None:
+        self._has_models = any(map(models.as_model, classes))
+        if (foreign := next(filter(_is_foreign, classes), None)) is not None:
             raise Misuse(
                 f"{what}: {foreign.__name__} cannot be decoded from JSON. Use builtins, a dataclass, a msgspec "
                 "Struct, a TypedDict, an Enum or a pydantic model; what tasks share comes from `ctx.resource`"
@@ -178,23 +186,34 @@ class TypedDecoder:
                 raise
             return unchecked
 
+    def keep_unset(self, value: object, data: bytes) -> bytes:
+        """Shorten the JSON of a value so that unset fields of its models are decoded as unset, not as set to None.
 
-def _foreign_type(annotation: Any) -> type | None:
-    """Return a class inside an annotation that no hook can decode, if there is one."""
+        Partial updates depend on that, and so do clients of language models that send an answer back. The JSON stays
+        whole if the decoded value would differ, as it does for a model in a `dict[str, Any]`.
+        """
+        shorter = _SET_FIELDS_ENCODER.encode(value) if self._has_models else data
+        is_same = len(shorter) < len(data) and self.decode_result(shorter) == self.decode_result(data)
+        return shorter if is_same else data
+
+
+def _is_foreign(kind: type) -> bool:
+    """Say whether no hook can decode a class."""
+    return kind is not object and models.as_model(kind) is None and not issubclass(kind, PurePath | date)
+
+
+def _custom_classes(annotation: Any) -> Iterator[type]:
+    """Yield the classes inside an annotation that msgspec leaves to hooks."""
     seen: set[int] = set()
     waiting: list[Any] = [msgspec_inspect.type_info(annotation)]
-    kind: Any
     while waiting:
         node = waiting.pop()
         if id(node) in seen:
             continue
         seen.add(id(node))
         if isinstance(node, msgspec_inspect.CustomType):
-            kind = node.cls
-            if kind is not object and models.as_model(kind) is None and not issubclass(kind, PurePath | date):
-                return cast("type", kind)
+            yield node.cls
         waiting.extend(_children(node))
-    return None
 
 
 def _children(node: Any) -> list[Any]:

@@ -47,6 +47,14 @@ def decode_step(name: str, function: Callable[..., Any], payload: Payload) -> An
         ) from error
 
 
+def keep_unset(function: Callable[..., Any], value: object, payload: Payload) -> Payload:
+    """Do `TypedDecoder.keep_unset` for a step's result."""
+    if b"null" in payload.data:
+        with suppress(Exception):  # the result is stored in any case; `decode_step` reports its errors
+            return Payload(_decoder_of(function).keep_unset(value, payload.data), JSON_CONTENT_TYPE)
+    return payload
+
+
 def find_step_change(function: Callable[..., Any], value: object, decoded: object) -> str | None:
     """Say how the value that a handler gets differs from the one that the step's function has returned."""
     is_same = value is decoded or isinstance(value, bytes | bytearray)

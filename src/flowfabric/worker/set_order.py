@@ -15,7 +15,6 @@ from flowfabric.client import models
 from flowfabric.client.values import encode_json
 from flowfabric.worker.round_trip import fields_of
 
-_SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 _SETS: Final = (set, frozenset)
 _Parts = Mapping[str, Any] | Collection[Any]
 
@@ -66,8 +65,8 @@ def _has_set(value: Any) -> bool:
             return True
         parts = _parts_of(each)
         values = cast("Collection[Any]", parts.values() if isinstance(parts, dict) else parts)
-        if not _SCALARS.issuperset(map(type, values)):
-            waiting += [part for part in values if type(part) not in _SCALARS]
+        if not models.SCALARS.issuperset(map(type, values)):
+            waiting += [part for part in values if type(part) not in models.SCALARS]
     return False
 
 
