@@ -156,6 +156,14 @@ class Nested(pydantic.BaseModel):
     again: Annotated[Nested | None, pydantic.Field(serialization_alias="AGAIN")] = None
 
 
+class Unchecked(pydantic.BaseModel):
+    day: pydantic.SkipValidation[date]
+
+
+class OpenComputed(Computed):
+    model_config = pydantic.ConfigDict(extra="allow")
+
+
 class Private(pydantic.BaseModel):
     number: int
     _cache: int = pydantic.PrivateAttr(default=0)
@@ -305,6 +313,19 @@ def test_values_become_what_the_annotation_says(annotation: Any, value: Any, arr
     assert type(arrived) is type(arrives)
 
 
+def test_a_subclass_without_more_fields_is_warned_of_once(caplog) -> None:
+    signature = signature_of(list[Base])
+    for _ in range(2):
+        signature.encode_arguments({"value": [Base(1), SameData(1)]})
+    assert caplog.text.count("`value[1]` would lose its class") == 1
+
+
+def test_a_computed_field_does_not_become_an_extra_one() -> None:
+    signature = signature_of(OpenComputed)
+    arrived = signature.decode(signature.encode_arguments({"value": OpenComputed(number=1)}))["value"]
+    assert arrived.model_extra == {}
+
+
 @pytest.mark.parametrize("value", [private_with(0)], ids=["private"])
 def test_private_attributes_are_made_anew(value: Private) -> None:
     """What a model makes for itself is no data, and no reason to refuse it."""
@@ -331,6 +352,8 @@ def test_private_attributes_are_made_anew(value: Private) -> None:
         (Either, Either(date(2024, 1, 1)), r"`value\.value` would arrive as str and not as date"),
         (list[str | bytes], [b"a"], r"`value\[0\]` would arrive as str and not as bytes"),
         (list[int] | set[int], {1}, r"as list and not as set"),
+        (Unchecked, Unchecked(day=date(2024, 1, 1)), r"`value\.day` would arrive as str.*not validated"),
+        (list[Base], [SameData(1), Sub(1, 2)], r"`value\[1\]\.more`"),
         (float, 2**53 + 1, r"`value` would arrive changed"),
         (datetime, datetime(2024, 1, 1, tzinfo=timezone(timedelta(seconds=7))), r"`value` would arrive changed"),
         (float, math.nan, r"NaN"),

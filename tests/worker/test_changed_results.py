@@ -27,6 +27,9 @@ class Answer(Message):
     tokens: int
 
 
+class Question(Message): ...
+
+
 class Paid(BaseModel):
     order: int
 
@@ -42,6 +45,14 @@ class Response(BaseModel):
 
 def subclass() -> Message:
     return Answer("hello", 5)
+
+
+def same_fields() -> Message:
+    return Question("hello")
+
+
+def after_excluded() -> tuple[Response, Message]:
+    return excluded(), subclass()
 
 
 def member() -> list[Paid | Refunded]:
@@ -68,6 +79,8 @@ def plain():
 
 WARNINGS = {
     subclass: "`result.tokens` would be missing",
+    same_fields: "`result` would lose its class",
+    after_excluded: "`result[1].tokens` would be missing",
     member: "`result[1]` would arrive as Paid and not as Refunded",
     **dict.fromkeys((excluded, private, converted, plain)),
 }

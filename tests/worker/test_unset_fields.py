@@ -160,4 +160,4 @@ def test_an_argument_with_unset_fields_is_warned_of_once(function, warnings, cap
     assert not caplog.text
     for _ in range(2):
         task.encode_arguments({"patch": PATCH})
-    assert caplog.text.count("unset_fields_arrive_as_set") == warnings
+    assert caplog.text.count("would arrive as set") == warnings

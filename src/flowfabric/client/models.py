@@ -150,7 +150,7 @@ class _Names(msgspec.Struct, frozen=True):
     read_as: Mapping[str, str]
     """Fields that are written under one name and read under another."""
     computed: frozenset[str]
-    """Fields that are written, but refused as input."""
+    """Fields that are written, but as input would be refused or become extra ones."""
     kinds: Mapping[str, Any]
     """The annotations of its fields by the names that are written and read."""
     root: Any
@@ -169,8 +169,7 @@ def _names(model: type[Model]) -> _Names:
         if written != (wanted or name):
             read_as[written] = wanted or name
         kinds[written] = kinds[wanted or name] = field.annotation
-    forbids = model.model_config.get("extra") == "forbid"
-    computed = model.model_computed_fields if forbids else {}
+    computed = model.model_computed_fields if model.model_config.get("extra") in ("forbid", "allow") else {}
     return _Names(
         read_as=read_as,
         computed=frozenset(field.alias or name for name, field in computed.items()),
@@ -188,7 +187,7 @@ def has_renamed(annotation: Any) -> bool:
 @cache
 def _is_renamed(model: type[Model]) -> bool:
     """Say whether a model, or one inside it, writes other names than it reads."""
-    every = [cast("type[Model]", kind) for kind in (model, *_models_in(model))]
+    every = [cast("type[Model]", kind) for kind in (model, *models_in(model))]
     return any(names.read_as or names.computed for names in map(_names, every))
 
 
@@ -224,7 +223,7 @@ def write(model: Model, *, whole: bool) -> bytes:
         payloads.check_finite(model.model_dump(mode="json"))
     if whole and _MASK in text:
         _check_secrets(model)
-    if whole and any(kind.__subclasses__() for kind in _models_in(type(model))):
+    if whole and any(kind.__subclasses__() for kind in models_in(type(model))):
         _check_subclasses(model, text)
     return text.encode()
 
@@ -316,7 +315,7 @@ def _both(left: Any, right: Any, path: str) -> Iterator[tuple[str, Any, Any]]:
 
 
 @cache
-def _models_in(model: type[Model]) -> tuple[type, ...]:
+def models_in(model: type[Model]) -> tuple[type, ...]:
     """Return the models that fields of a model, and of models in it, are annotated with."""
     found: dict[type, None] = {}
     waiting = [field.annotation for field in model.model_fields.values()]

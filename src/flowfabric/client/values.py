@@ -16,7 +16,7 @@ from typing import Any, Final, cast
 import msgspec
 from msgspec import inspect as msgspec_inspect
 
-from flowfabric.client import models
+from flowfabric.client import models, rows
 from flowfabric.contract import payloads
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.field_types import plain
@@ -44,7 +44,7 @@ def _decode_hook(kind: type, value: Any) -> Any:
         return value
     model = models.as_model(kind)
     if model is not None:
-        return models.read(model, value)
+        return rows.restore_types(model, models.read(model, value))
     if isinstance(value, str):
         return kind.fromisoformat(value) if issubclass(kind, date) else kind(value)
     raise ValueError(f"Expected `str`, got `{type(value).__name__}`")
@@ -52,6 +52,8 @@ def _decode_hook(kind: type, value: Any) -> Any:
 
 def _encode_hook(value: Any, *, whole: bool = False) -> Any:
     if models.as_model(type(value)) is not None:
+        if whole:
+            rows.check_loaded(value)
         return msgspec.Raw(models.write(value, whole=whole))
     if isinstance(value, PurePath):
         return str(value)
@@ -167,7 +169,7 @@ class TypedDecoder:
             if self._adapter is not None:
                 if models.has_renamed(self._annotation):
                     data = msgspec.json.encode(models.as_read(self._annotation, msgspec.json.decode(data)))
-                return self._adapter.validate_json(bytes(data))
+                return rows.restore_types(self._annotation, self._adapter.validate_json(bytes(data)))
             value = self._decoder.decode(data)
             return with_files(value) if has_files(data) else value
         except RecursionError as error:

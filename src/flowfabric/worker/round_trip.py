@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import types
 import typing
-from collections.abc import Collection, Mapping, Set
+from collections.abc import Collection, Iterator, Mapping, Set
 from datetime import UTC, datetime
 from functools import cache
 from pathlib import PurePath
@@ -27,96 +27,90 @@ class _PrivateLoss(str):
     __slots__ = ()
 
 
+class ClassLoss(str):
+    """The loss of a subclass whose fields all arrive. That is worth a warning, not a refusal."""
+
+    __slots__ = ()
+
+
 def find_change(value: Any, arrived: Any, annotation: Any) -> str | None:
-    """Do `find_loss` for a result. Excluded and private fields are no part of one."""
-    loss = None if annotation is Any else find_loss(value, arrived, annotation, "result")
-    return None if isinstance(loss, _PrivateLoss) else loss
+    """Describe a loss of a result. Excluded and private fields are no part of one."""
+    losses = () if annotation is Any else find_losses(value, arrived, annotation, "result")
+    return next((loss for loss in losses if not isinstance(loss, _PrivateLoss)), None)
 
 
-def find_loss(given: Any, arrived: Any, annotation: Any, where: str) -> str | None:
-    """Say what of a value would not arrive; None when all of it does. `where` names the value."""
+def find_losses(given: Any, arrived: Any, annotation: Any, where: str) -> Iterator[str]:
+    """Describe each part of a value that would not arrive. `where` names the value."""
     if given is arrived or _are_equal(given, arrived):
-        return None
+        return
     members = _members(annotation)
-    meant = [kind for kind in map(_class_of, members) if _is_a(given, kind)] if len(members) > 1 else []
-    if meant and not any(_is_a(arrived, kind) for kind in meant):
-        return (
-            f"`{where}` would arrive as {_name(arrived)} and not as {_name(given)}, because its JSON fits both: "
-            "annotate it with one of them"
-        )
+    meant = [kind for kind in map(_class_of, members) if _is_a(given, kind)]
     kind = next((member for member in members if _class_of(member) is type(arrived)), members[0])
-    fields = fields_of(given)
-    if fields is not None:
-        return None if _is(arrived, Mapping) else _find_in_fields(given, fields, arrived, where)
-    if _is(given, Mapping):
-        return _find_in_mapping(given, arrived, kind, where)
-    if _is(given, Collection) and not _is(given, str, bytes, bytearray, memoryview):
-        return _find_in_collection(given, arrived, kind, where)
-    if type(given) is type(arrived) or (_is(given, int, float) and _is(arrived, int, float)):
-        return f"`{where}` would arrive changed: JSON has no form for this {_name(given)} that it can be read from"
-    return None  # a text that stands for the value, as the annotation wants it
+    if meant and not any(_is_a(arrived, each) for each in meant):
+        why = "its JSON fits both: annotate it with one of them" if members[1:] else "it is not validated"
+        yield f"`{where}` would arrive as {_name(arrived)} and not as {_name(given)}, because {why}"
+    elif (fields := fields_of(given)) is not None:
+        if not _is(arrived, Mapping):
+            yield from _find_in_fields(given, fields, arrived, where)
+    elif _is(given, Mapping):
+        if _is(arrived, Mapping):  # else the JSON of an object was given, and is read as any input is
+            yield from _find_in_mapping(given, arrived, kind, where)
+    elif _is(given, Collection) and not _is(given, str, bytes, bytearray, memoryview):
+        yield from _find_in_collection(given, arrived, kind, where)
+    # Of another type, it is a text that stands for the value, as the annotation wants it.
+    elif type(given) is type(arrived) or (_is(given, int, float) and _is(arrived, int, float)):
+        yield f"`{where}` would arrive changed: JSON has no form for this {_name(given)} that it can be read from"
 
 
-def _find_in_fields(given: Any, fields: Mapping[str, Any], arrived: Any, where: str) -> str | None:
-    found = fields_of(arrived) or {}
-    hints = _hints(arrived.__class__)
+def _find_in_fields(given: Any, fields: Mapping[str, Any], arrived: Any, where: str) -> Iterator[str]:
+    found, hints, model = fields_of(arrived) or {}, _hints(arrived.__class__), as_model(type(given))
+    remedy = f"because the annotation says {_name(arrived)}: annotate {_name(given)}, or a union with it"
     for name, value in fields.items():
         if name not in found:
-            return (
-                f"`{where}.{name}` would be missing, because the annotation says {_name(arrived)}: annotate "
-                f"{_name(given)}, or a union with it"
+            yield f"`{where}.{name}` would be missing, {remedy}"
+            continue
+        losses = find_losses(value, found[name], hints.get(name, Any), f"{where}.{name}")
+        if model is None or name not in model.model_fields or not model.model_fields[name].exclude:
+            yield from losses
+        elif any(losses):
+            yield _PrivateLoss(
+                f"`{where}.{name}` is excluded from the JSON of {_name(given)}: pass it as another argument"
             )
-        loss = find_loss(value, found[name], hints.get(name, Any), f"{where}.{name}")
-        if loss is not None:
-            model = as_model(type(given))
-            if model is not None and name in model.model_fields and model.model_fields[name].exclude:
-                return _PrivateLoss(
-                    f"`{where}.{name}` is excluded from the JSON of {_name(given)}: pass it as another argument"
-                )
-            return loss
-    return _find_in_private(given, arrived, where)
+    yield from _find_in_private(given, arrived, where)
+    if arrived.__class__ in given.__class__.__mro__[1:]:
+        yield ClassLoss(f"`{where}` would lose its class, {remedy}")
 
 
-def _find_in_private(given: Any, arrived: Any, where: str) -> str | None:
+def _find_in_private(given: Any, arrived: Any, where: str) -> Iterator[str]:
     """Look at a pydantic model's private attributes, which are no data: they may be made anew, but not forgotten."""
     attributes: Mapping[str, Any] = getattr(given, "__private_attributes__", _NO_HINTS)
     for name, private in attributes.items():
         value, found = getattr(given, name, None), getattr(arrived, name, None)
         was_made = private.default_factory is not None or not _are_equal(found, private.get_default())
         if not was_made and not _are_equal(value, found):
-            return _PrivateLoss(
+            yield _PrivateLoss(
                 f"`{where}.{name}` is private, and would arrive with its default: make it a field"
             )
-    return None
 
 
-def _find_in_mapping(given: Mapping[Any, Any], arrived: Any, kind: Any, where: str) -> str | None:
-    if not _is(arrived, Mapping):
-        return None  # the JSON of an object was given, and is read as any input is
+def _find_in_mapping(given: Mapping[Any, Any], arrived: Any, kind: Any, where: str) -> Iterator[str]:
     arguments = typing.get_args(kind)
     wanted = arguments[1] if len(arguments) == 2 else Any
     hints = _hints(kind) if typing.is_typeddict(kind) else _NO_HINTS
     for key, value in given.items():
         if key in arrived:
-            loss = find_loss(value, arrived[key], hints.get(key, wanted), f"{where}[{key!r}]")
-            if loss is not None:
-                return loss
-    return None
+            yield from find_losses(value, arrived[key], hints.get(key, wanted), f"{where}[{key!r}]")
 
 
-def _find_in_collection(given: Collection[Any], arrived: Any, kind: Any, where: str) -> str | None:
+def _find_in_collection(given: Collection[Any], arrived: Any, kind: Any, where: str) -> Iterator[str]:
     if not _is(arrived, Collection) or len(given) != len(arrived):
-        return f"`{where}` would arrive changed: {_name(given)} becomes {_name(arrived)}"
-    if _is(given, Set) or _is(arrived, Set):
-        return None  # nobody can tell which is which
-    arguments = typing.get_args(kind)
-    is_tuple = _class_of(kind) is tuple and len(arguments) > 1 and arguments[-1] is not ...
-    for at, (value, found) in enumerate(zip(given, arrived, strict=True)):
-        wanted = arguments[at if is_tuple else 0] if arguments else Any
-        loss = find_loss(value, found, wanted, f"{where}[{at}]")
-        if loss is not None:
-            return loss
-    return None
+        yield f"`{where}` would arrive changed: {_name(given)} becomes {_name(arrived)}"
+    elif not _is(given, Set) and not _is(arrived, Set):  # members of sets cannot be paired
+        arguments = typing.get_args(kind)
+        is_tuple = _class_of(kind) is tuple and len(arguments) > 1 and arguments[-1] is not ...
+        for at, (value, found) in enumerate(zip(given, arrived, strict=True)):
+            wanted = arguments[at if is_tuple else 0] if arguments else Any
+            yield from find_losses(value, found, wanted, f"{where}[{at}]")
 
 
 def _are_equal(given: Any, arrived: Any) -> bool:
