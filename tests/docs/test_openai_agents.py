@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from typing import Any
 
+import httpx2
 import pytest
-from agents import ModelResponse, Usage, set_tracing_disabled
+from agents import ModelResponse, OpenAIResponsesModel, Usage, set_tracing_disabled
 from agents.models.interface import Model
+from openai import AsyncOpenAI
 from openai.types.responses import ResponseFunctionToolCall, ResponseOutputMessage, ResponseOutputText
 
 from flowfabric import App
@@ -66,3 +69,25 @@ async def test_nothing_is_asked_twice(page: dict[str, Any], ff, monkeypatch: pyt
     await ff.client.run(run.id).replay(from_step="model (2)")
     assert await run.result() == "sun in Oslo; sun in Rome"
     assert asked == {"first": 1, "again": 2}
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")  # of the action that the types do not list
+async def test_the_items_of_an_answer_are_sent_back_as_they_came(page, ff, monkeypatch) -> None:
+    items = [
+        {"id": "s", "type": "web_search_call", "status": "completed", "action": {"type": "new"}},
+        {"id": "r", "type": "reasoning", "summary": []},
+        {"type": "function_call", "call_id": "c", "name": "weather", "arguments": '{"city": "Rome"}'},
+    ]
+    text = {"type": "output_text", "text": "sun", "annotations": []}
+    last = [{"id": "m", "type": "message", "role": "assistant", "status": "completed", "content": [text]}]
+    inputs = []
+
+    def serve(request):
+        inputs.append(json.loads(request.content)["input"])
+        return httpx2.Response(200, json={"id": "1", "output": last if inputs[1:] else items})
+
+    http = httpx2.AsyncClient(transport=httpx2.MockTransport(serve))
+    async with AsyncOpenAI(api_key="none", http_client=http) as client:
+        monkeypatch.setattr(page["MultiProvider"], "get_model", lambda *_: OpenAIResponsesModel("m", client))
+        assert await (await ff.submit(page["report"], prompt="weather?")).result() == "sun"
+    assert inputs[1][1:-1] == items
