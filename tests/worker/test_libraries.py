@@ -6,13 +6,17 @@ import asyncio
 import json
 import threading
 from collections import Counter
+from dataclasses import dataclass
 from http import HTTPStatus
 
+import attrs
+import msgspec
 import pytest
 
 import flowfabric
 from flowfabric import App, Context, StepFailed, SyncContext, TaskFailed
 from flowfabric.contract import limits
+from flowfabric.worker.raised import Raised, make, raised_by
 
 app = App("libraries")
 done: Counter[str] = Counter()
@@ -117,6 +121,40 @@ def test_an_error_is_the_same_after_a_restart(ff, number: int) -> None:
         assert (kind, text, body) == (type(error).__name__, str(error), repr(getattr(error, "body", "")))
     else:
         assert kind == "StepFailed"
+
+
+@attrs.frozen
+class Declined(Exception):
+    status: HTTPStatus
+
+
+@dataclass(slots=True)
+class Busy(Exception):
+    seconds: int
+
+
+class Gone(Exception):
+    __slots__ = ("connection", "never_set", "path")
+
+    def __init__(self, path):
+        self.path, self.connection = path, object()
+
+
+@pytest.mark.parametrize(
+    ("error", "field"),
+    [
+        (Declined(HTTPStatus.CONFLICT), "status"),
+        (Busy(5), "seconds"),
+        (Gone("a.csv"), "path"),
+        (ModuleNotFoundError("no pandas", name="pandas"), "name"),
+    ],
+    ids=repr,
+)
+def test_fields_in_slots_are_restored(error, field) -> None:
+    stored = msgspec.json.decode(msgspec.json.encode(raised_by(error)), type=Raised)
+    again = make(stored)
+    assert type(again) is type(error)
+    assert repr(getattr(again, field)) == repr(stored.read_fields()[field]) == repr(getattr(error, field))
 
 
 def fail_twice() -> str:

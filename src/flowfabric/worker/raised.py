@@ -1,7 +1,8 @@
 """A step's exception as plain JSON: handlers read its fields, and it is raised again after a restart.
 
 No code comes out of the store: an exception is made again only if its type is imported here, and without calling its
-`__init__`, which may take something else than what it passes on. Private fields that are no plain JSON are left out.
+`__init__`, which may take something else than what it passes on. Private fields and slots are left out if they are
+no plain JSON.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import sys
 from contextlib import suppress
 from enum import Enum
 from itertools import starmap
+from types import MemberDescriptorType
 from typing import Any, Final, cast
 
 import msgspec
@@ -47,6 +49,10 @@ NOTHING: Final = Raised()
 def raised_by(error: BaseException) -> Raised:
     """Describe an exception; it can be made again only if it is the same then."""
     own = {name: value for name, value in vars(error).items() if name not in (_FOR, "__notes__")}
+    for name, slot in _slots_of(type(error)).items():
+        with suppress(AttributeError):  # it is empty
+            if _is_plain(value := slot.__get__(error)):
+                own[name] = value
     args = _args_of(error)
     enums = {
         str(at): _name_type(each) for at, each in (*own.items(), *enumerate(args)) if isinstance(each, Enum)
@@ -65,9 +71,25 @@ def make(raised: Raised) -> Exception | None:
         return None
     with suppress(Exception):  # types are the user's own, and may need what is not kept
         error: Exception = found.__new__(found, *starmap(raised.restore, enumerate(raised.args)))
-        vars(error).update(raised.read_fields())
+        slots = _slots_of(found)
+        for name, value in raised.read_fields().items():
+            if name in slots:
+                slots[name].__set__(error, value)
+            else:
+                vars(error)[name] = value
         return error
     return None
+
+
+def _slots_of(kind: type) -> dict[str, MemberDescriptorType]:
+    """Return the fields that `vars` lacks. attrs declares all fields so."""
+    return {
+        name: member
+        for base in reversed(kind.__mro__)
+        if "__slots__" in vars(base) or base is ImportError
+        for name, member in vars(base).items()
+        if isinstance(member, MemberDescriptorType)
+    }
 
 
 def _name_type(value: object) -> str:
