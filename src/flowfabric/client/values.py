@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Iterator
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import PurePath
 from typing import Any, Final, cast
 
@@ -17,6 +17,7 @@ import msgspec
 from msgspec import inspect as msgspec_inspect
 
 from flowfabric.client import models, rows
+from flowfabric.client.iterables import has_iterables, without_iterators
 from flowfabric.contract import payloads
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.field_types import plain
@@ -44,10 +45,21 @@ def _decode_hook(kind: type, value: Any) -> Any:
         return value
     model = models.as_model(kind)
     if model is not None:
-        return rows.restore_types(model, models.read(model, value))
+        return _read_model(model, value)
     if isinstance(value, str):
         return kind.fromisoformat(value) if issubclass(kind, date) else kind(value)
     raise ValueError(f"Expected `str`, got `{type(value).__name__}`")
+
+
+def _read_model(model: type[models.Model], plain: Any) -> Any:
+    value = rows.restore_types(model, models.read(model, plain))
+    return without_iterators(value, plain) if _has_iterables(model) else value
+
+
+@lru_cache(maxsize=1_000)
+def _has_iterables(reader: Any) -> bool:
+    """Say it of a model or adapter that has read a value: before that its schema may not be built."""
+    return has_iterables(reader.__pydantic_core_schema__ if models.as_model(reader) else reader.core_schema)
 
 
 def _encode_hook(value: Any, *, whole: bool = False) -> Any:
@@ -167,9 +179,7 @@ class TypedDecoder:
         """Decode, or raise ValueError with the path of the field that is wrong."""
         try:
             if self._adapter is not None:
-                if models.has_renamed(self._annotation):
-                    data = msgspec.json.encode(models.as_read(self._annotation, msgspec.json.decode(data)))
-                return rows.restore_types(self._annotation, self._adapter.validate_json(bytes(data)))
+                return self._decode_by_adapter(bytes(data))
             value = self._decoder.decode(data)
             return with_files(value) if has_files(data) else value
         except RecursionError as error:
@@ -178,6 +188,13 @@ class TypedDecoder:
             if models.is_error(error):
                 raise ValueError(models.message_of(error)) from error
             raise
+
+    def _decode_by_adapter(self, data: bytes) -> Any:
+        kind, read = self._annotation, data
+        if models.has_renamed(kind):
+            read = msgspec.json.encode(models.as_read(kind, msgspec.json.decode(data)))
+        value = rows.restore_types(kind, self._adapter.validate_json(read))
+        return without_iterators(value, msgspec.json.decode(data)) if _has_iterables(self._adapter) else value
 
     def decode_result(self, data: bytes) -> Any:
         """Do the same for a value that the program itself has returned. Its library may not have validated it."""

@@ -22,7 +22,7 @@ from flowfabric.contract.errors import Misuse
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.payloads.files import describe_files
 from flowfabric.worker.returned import name_of
-from flowfabric.worker.round_trip import ClassLoss, find_losses
+from flowfabric.worker.round_trip import MinorLoss, find_losses
 
 COUNT_MAX: Final = 256
 """So many functions of a run are kept: they take room that its steps have, too. The task knows the others."""
@@ -157,7 +157,7 @@ def _encode_arguments(undo: Undo) -> msgspec.Raw:
         found, hints = _decode_arguments(undo.function, data).arguments, _hints(undo.function)
         for name, value in bound.items():
             losses = find_losses(value, found[name], hints.get(name), name)
-            is_known = name in hints and all(isinstance(loss, ClassLoss) for loss in losses)
+            is_known = name in hints and all(isinstance(loss, MinorLoss) for loss in losses)
             if not is_known and value != found[name]:
                 return _UNKNOWN
     except Exception:  # comparing is the user's own code

@@ -27,8 +27,8 @@ class _PrivateLoss(str):
     __slots__ = ()
 
 
-class ClassLoss(str):
-    """The loss of a subclass whose fields all arrive. That is worth a warning, not a refusal."""
+class MinorLoss(str):
+    """The loss of a subclass without more fields, or of an undeclared key. It gets a warning, not a refusal."""
 
     __slots__ = ()
 
@@ -49,6 +49,8 @@ def find_losses(given: Any, arrived: Any, annotation: Any, where: str) -> Iterat
     if meant and not any(_is_a(arrived, each) for each in meant):
         why = "its JSON fits both: annotate it with one of them" if members[1:] else "it is not validated"
         yield f"`{where}` would arrive as {_name(arrived)} and not as {_name(given)}, because {why}"
+    elif _is(given, Iterator):  # pydantic makes one of a field of the type `Iterable`
+        yield f"`{where}` is an iterator, and would be empty the next time: make it a list"
     elif (fields := fields_of(given)) is not None:
         if not _is(arrived, Mapping):
             yield from _find_in_fields(given, fields, arrived, where)
@@ -78,7 +80,7 @@ def _find_in_fields(given: Any, fields: Mapping[str, Any], arrived: Any, where: 
             )
     yield from _find_in_private(given, arrived, where)
     if arrived.__class__ in given.__class__.__mro__[1:]:
-        yield ClassLoss(f"`{where}` would lose its class, {remedy}")
+        yield MinorLoss(f"`{where}` would lose its class, {remedy}")
 
 
 def _find_in_private(given: Any, arrived: Any, where: str) -> Iterator[str]:
@@ -100,6 +102,8 @@ def _find_in_mapping(given: Mapping[Any, Any], arrived: Any, kind: Any, where: s
     for key, value in given.items():
         if key in arrived:
             yield from find_losses(value, arrived[key], hints.get(key, wanted), f"{where}[{key!r}]")
+        elif type(key) is str and len(arrived) < len(given):
+            yield MinorLoss(f"`{where}[{key!r}]` would be missing, because its type has no such key")
 
 
 def _find_in_collection(given: Collection[Any], arrived: Any, kind: Any, where: str) -> Iterator[str]:
