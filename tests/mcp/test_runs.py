@@ -15,6 +15,7 @@ from mcp.server.auth.middleware.bearer_auth import AuthenticatedUser
 from mcp.server.auth.provider import AccessToken
 from mcp.server.mcpserver import MCPServer
 from mcp_types import MISSING_REQUIRED_CLIENT_CAPABILITY, CallToolResult, ElicitResult
+from pydantic import BaseModel, field_validator
 
 from flowfabric import App, Context, File, PermanentError, TaskCancelled, TaskFailed
 from flowfabric.mcp import Runs
@@ -290,3 +291,32 @@ async def test_every_argument_arrives_or_is_refused(ff: Embedded, extensions) ->
     async with connected(ff, *extensions) as client:
         result = await client.call_tool("refund", {"cents": 5, "currancy": "USD"})
         assert result.is_error and "no argument currancy" in result.content[0].text
+
+
+class Patch(BaseModel):
+    name: str | None = None
+    mail: str | None = None
+
+    @field_validator("name")
+    @classmethod
+    def address(cls, name):
+        return f"Dr {name}"
+
+
+updates = App("updates")
+
+
+@updates.task
+def update(patches: list[Patch], other: Patch | None = None) -> list[object]:
+    return [each.model_dump(exclude_unset=True) for each in patches]
+
+
+@pytest.mark.parametrize("extensions", [[], [Tasks()]], ids=["waiting", "with tasks"])
+async def test_a_model_arrives_as_the_client_sent_it(ff: Embedded, extensions) -> None:
+    server = MCPServer("shop", extensions=[Runs(ff.client, updates)])
+    async with Worker(ff.backend, updates), Client(server, extensions=extensions) as client:
+        schema = (await client.list_tools()).tools[0].input_schema
+        assert "mail" in schema["$defs"]["Patch"]["properties"] and schema["required"] == ["patches"]
+        result = await client.call_tool("update", {"patches": [{"name": "Ada"}]})
+        assert result.content[0].text == '[{"name":"Dr Ada"}]'
+        assert (await client.call_tool("update", {"patches": [{"mail": 1}]})).is_error

@@ -139,7 +139,7 @@ def is_of_another_version(error: BaseException | None) -> bool:
 class TypedDecoder:
     """Decodes JSON into one annotated type, strictly: a string is not a number."""
 
-    __slots__ = ("_adapter", "_annotation", "_decoder", "_has_models")
+    __slots__ = ("_adapter", "_annotation", "_decoder", "has_models")
 
     def __init__(self, annotation: Any, what: str) -> None:
         """Build a decoder for `annotation`; `what` names its place in messages (`argument path of task f`).
@@ -149,7 +149,8 @@ class TypedDecoder:
         self._annotation: Any = annotation
         self._adapter: Any = None
         self._decoder: Any = None
-        self._has_models: bool = True
+        self.has_models: bool = True
+        """Whether pydantic decodes a part of the type."""
         try:
             self._decoder = msgspec.json.Decoder(annotation, dec_hook=_decode_hook)
             classes = [*_custom_classes(annotation)]
@@ -158,7 +159,7 @@ class TypedDecoder:
             if self._adapter is None:
                 raise Misuse(f"{what}: {error}") from error
             return
-        self._has_models = any(map(models.as_model, classes))
+        self.has_models = any(map(models.as_model, classes))
         if (foreign := next(filter(_is_foreign, classes), None)) is not None:
             raise Misuse(
                 f"{what}: {foreign.__name__} cannot be decoded from JSON. Use builtins, a dataclass, a msgspec "
@@ -211,7 +212,7 @@ class TypedDecoder:
         Partial updates depend on that, and so do clients of language models that send an answer back. The JSON stays
         whole if the decoded value would differ, as it does for a model in a `dict[str, Any]`.
         """
-        shorter = _SET_FIELDS_ENCODER.encode(value) if self._has_models else data
+        shorter = _SET_FIELDS_ENCODER.encode(value) if self.has_models else data
         is_same = len(shorter) < len(data) and self.decode_result(shorter) == self.decode_result(data)
         return shorter if is_same else data
 

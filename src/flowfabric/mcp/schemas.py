@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Annotated, Any, cast
 
-from pydantic import PydanticUserError, TypeAdapter, WithJsonSchema
+from pydantic import PydanticUserError, TypeAdapter, WithJsonSchema, WrapValidator
 
+from flowfabric.client.values import TypedDecoder
 from flowfabric.worker.describing import input_schema
 
 
@@ -33,4 +34,11 @@ def annotate_for_pydantic(annotation: Any) -> Any:
         except RecursionError:  # the type contains itself
             schema = {}
         return Annotated[Any, WithJsonSchema(schema)]
-    return annotation
+    has_models = TypedDecoder(annotation, "an argument of a tool").has_models
+    return Annotated[annotation, WrapValidator(_check_only)] if has_models else annotation
+
+
+def _check_only(plain: Any, validate: Callable[[Any], Any]) -> Any:
+    """Submit the JSON of the client. That of a model has all fields set, and is validated twice."""
+    validate(plain)
+    return plain
