@@ -19,6 +19,7 @@ import pydantic
 import pytest
 
 from flowfabric.contract.errors import Misuse
+from flowfabric.contract.payloads import Payload
 from flowfabric.worker.errors import ResultError
 from flowfabric.worker.signature import Signature
 
@@ -318,6 +319,26 @@ def test_a_subclass_without_more_fields_is_warned_of_once(caplog) -> None:
     for _ in range(2):
         signature.encode_arguments({"value": [Base(1), SameData(1)]})
     assert caplog.text.count("`value[1]` would lose its class") == 1
+
+
+@pytest.mark.parametrize(("annotation", "value"), [(dict[int | str, int], {1: 2}), (dict, {1: 2, "1": 3})])
+def test_a_lost_key_is_warned_of(annotation, value, caplog) -> None:
+    signature_of(annotation).encode_arguments({"value": value})
+    assert "`value[1]` would be missing" in caplog.text
+
+
+@pydantic.dataclasses.dataclass(frozen=True)
+class Parcel:
+    grams: int = pydantic.Field(gt=0)
+    labels: list[str] = pydantic.Field(default_factory=list)
+
+
+def test_a_pydantic_dataclass_gets_the_defaults_of_its_fields() -> None:
+    """Inputs of REST and of earlier versions leave fields out."""
+    signature = signature_of(list[Parcel])
+    assert signature.decode(Payload(b'{"value": [{"grams": 5}]}'))["value"] == [Parcel(grams=5)]
+    with pytest.raises(ValueError, match="missing required field `grams`"):
+        signature.decode(Payload(b'{"value": [{}]}'))
 
 
 def test_a_computed_field_does_not_become_an_extra_one() -> None:

@@ -1,5 +1,6 @@
 """Rows of SQLModel as arguments and results. The library validates none of them."""
 
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from enum import Enum
@@ -37,6 +38,11 @@ class Letter(BaseModel):
     invoices: dict[str, list[Invoice]]
 
 
+@dataclass
+class Post:
+    content: Letter | Invoice
+
+
 def new_invoice(number=1):
     return Invoice(due=datetime(2027, 1, 1, tzinfo=UTC), total=Decimal("1.50"), plan=Plan.PRO, number=number)
 
@@ -52,6 +58,7 @@ PLACES = [
     (Invoice, lambda row: row, lambda found: found),
     (list[Invoice | None], lambda row: [row], lambda found: found[0]),
     (Letter | Invoice, lambda row: row, lambda found: found),
+    (Post, Post, lambda found: found.content),
     (Letter, lambda row: Letter(invoices={"a": [row]}), lambda found: found.invoices["a"][0]),
 ]
 

@@ -79,19 +79,6 @@ def adapter_of(annotation: Any) -> Any:
 # Reading --------------------------------------------------------------------------------------------------------------
 
 
-def read(model: type[Model], value: Any) -> Any:
-    """Validate plain values as a model, also those that the model wrote in another form than it reads.
-
-    Raises: ValueError with the path of what is wrong.
-    """
-    try:
-        return model.model_validate_json(msgspec.json.encode(as_read(model, value)))
-    except ValueError as error:
-        if is_error(error):
-            raise ValueError(message_of(error)) from error
-        raise
-
-
 def construct(annotation: Any, data: bytes) -> Any:
     """Build a model without validation, if it has a way of its own for that and wrote these fields. Else return None.
 
@@ -187,7 +174,7 @@ def has_renamed(annotation: Any) -> bool:
 @cache
 def _is_renamed(model: type[Model]) -> bool:
     """Say whether a model, or one inside it, writes other names than it reads."""
-    every = [cast("type[Model]", kind) for kind in (model, *models_in(model))]
+    every = [cast("type[Model]", kind) for kind in (model, *_models_in(model))]
     return any(names.read_as or names.computed for names in map(_names, every))
 
 
@@ -223,7 +210,7 @@ def write(model: Model, *, whole: bool) -> bytes:
         payloads.check_finite(model.model_dump(mode="json"))
     if whole and _MASK in text:
         _check_secrets(model)
-    if whole and any(kind.__subclasses__() for kind in models_in(type(model))):
+    if whole and any(kind.__subclasses__() for kind in _models_in(type(model))):
         _check_subclasses(model, text)
     return text.encode()
 
@@ -315,7 +302,7 @@ def _both(left: Any, right: Any, path: str) -> Iterator[tuple[str, Any, Any]]:
 
 
 @cache
-def models_in(model: type[Model]) -> tuple[type, ...]:
+def _models_in(model: type[Model]) -> tuple[type, ...]:
     """Return the models that fields of a model, and of models in it, are annotated with."""
     found: dict[type, None] = {}
     waiting = [field.annotation for field in model.model_fields.values()]

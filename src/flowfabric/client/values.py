@@ -9,15 +9,14 @@ import re
 from collections.abc import Callable, Iterator
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from functools import lru_cache, partial
+from functools import partial
 from pathlib import PurePath
 from typing import Any, Final, cast
 
 import msgspec
 from msgspec import inspect as msgspec_inspect
 
-from flowfabric.client import models, rows
-from flowfabric.client.iterables import has_iterables, without_iterators
+from flowfabric.client import mending, models
 from flowfabric.contract import payloads
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.field_types import plain
@@ -52,20 +51,20 @@ def _decode_hook(kind: type, value: Any) -> Any:
 
 
 def _read_model(model: type[models.Model], plain: Any) -> Any:
-    value = rows.restore_types(model, models.read(model, plain))
-    return without_iterators(value, plain) if _has_iterables(model) else value
-
-
-@lru_cache(maxsize=1_000)
-def _has_iterables(reader: Any) -> bool:
-    """Say it of a model or adapter that has read a value: before that its schema may not be built."""
-    return has_iterables(reader.__pydantic_core_schema__ if models.as_model(reader) else reader.core_schema)
+    """Validate plain values as a model, also in the form that it writes. Raises ValueError with the wrong path."""
+    try:
+        value = model.model_validate_json(msgspec.json.encode(models.as_read(model, plain)))
+        return mending.mend(model, value, lambda: plain)
+    except ValueError as error:
+        if models.is_error(error):
+            raise ValueError(models.message_of(error)) from error
+        raise
 
 
 def _encode_hook(value: Any, *, whole: bool = False) -> Any:
     if models.as_model(type(value)) is not None:
         if whole:
-            rows.check_loaded(value)
+            mending.check_loaded(value)
         return msgspec.Raw(models.write(value, whole=whole))
     if isinstance(value, PurePath):
         return str(value)
@@ -139,7 +138,7 @@ def is_of_another_version(error: BaseException | None) -> bool:
 class TypedDecoder:
     """Decodes JSON into one annotated type, strictly: a string is not a number."""
 
-    __slots__ = ("_adapter", "_annotation", "_decoder", "has_models")
+    __slots__ = ("_adapter", "_annotation", "_decoder", "_lacks_defaults", "has_models")
 
     def __init__(self, annotation: Any, what: str) -> None:
         """Build a decoder for `annotation`; `what` names its place in messages (`argument path of task f`).
@@ -149,16 +148,20 @@ class TypedDecoder:
         self._annotation: Any = annotation
         self._adapter: Any = None
         self._decoder: Any = None
+        self._lacks_defaults: bool = False
         self.has_models: bool = True
         """Whether pydantic decodes a part of the type."""
         try:
             self._decoder = msgspec.json.Decoder(annotation, dec_hook=_decode_hook)
-            classes = [*_custom_classes(annotation)]
+            nodes = [*_nodes_in(annotation)]
         except (TypeError, NameError) as error:
             self._adapter = models.adapter_of(annotation)
             if self._adapter is None:
                 raise Misuse(f"{what}: {error}") from error
             return
+        classes = [node.cls for node in nodes if isinstance(node, msgspec_inspect.CustomType)]
+        fields = (field for node in nodes for field in getattr(node, "fields", ()))
+        self._lacks_defaults = any(mending.is_field(field.default) for field in fields)
         self.has_models = any(map(models.as_model, classes))
         if (foreign := next(filter(_is_foreign, classes), None)) is not None:
             raise Misuse(
@@ -182,6 +185,8 @@ class TypedDecoder:
             if self._adapter is not None:
                 return self._decode_by_adapter(bytes(data))
             value = self._decoder.decode(data)
+            if self._lacks_defaults:
+                mending.fill_defaults(value)
             return with_files(value) if has_files(data) else value
         except RecursionError as error:
             raise ValueError("nested too deeply") from error
@@ -194,8 +199,9 @@ class TypedDecoder:
         kind, read = self._annotation, data
         if models.has_renamed(kind):
             read = msgspec.json.encode(models.as_read(kind, msgspec.json.decode(data)))
-        value = rows.restore_types(kind, self._adapter.validate_json(read))
-        return without_iterators(value, msgspec.json.decode(data)) if _has_iterables(self._adapter) else value
+        return mending.mend(
+            self._adapter, self._adapter.validate_json(read), lambda: msgspec.json.decode(data)
+        )
 
     def decode_result(self, data: bytes) -> Any:
         """Do the same for a value that the program itself has returned. Its library may not have validated it."""
@@ -222,8 +228,8 @@ def _is_foreign(kind: type) -> bool:
     return kind is not object and models.as_model(kind) is None and not issubclass(kind, PurePath | date)
 
 
-def _custom_classes(annotation: Any) -> Iterator[type]:
-    """Yield the classes inside an annotation that msgspec leaves to hooks."""
+def _nodes_in(annotation: Any) -> Iterator[Any]:
+    """Yield all nodes of msgspec's description of a type."""
     seen: set[int] = set()
     waiting: list[Any] = [msgspec_inspect.type_info(annotation)]
     while waiting:
@@ -231,8 +237,7 @@ def _custom_classes(annotation: Any) -> Iterator[type]:
         if id(node) in seen:
             continue
         seen.add(id(node))
-        if isinstance(node, msgspec_inspect.CustomType):
-            yield node.cls
+        yield node
         waiting.extend(_children(node))
 
 

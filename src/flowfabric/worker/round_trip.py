@@ -28,7 +28,7 @@ class _PrivateLoss(str):
 
 
 class MinorLoss(str):
-    """The loss of a subclass without more fields, or of an undeclared key. It gets a warning, not a refusal."""
+    """The loss of a subclass without more fields, or of a key. It gets a warning, not a refusal."""
 
     __slots__ = ()
 
@@ -102,8 +102,10 @@ def _find_in_mapping(given: Mapping[Any, Any], arrived: Any, kind: Any, where: s
     for key, value in given.items():
         if key in arrived:
             yield from find_losses(value, arrived[key], hints.get(key, wanted), f"{where}[{key!r}]")
-        elif type(key) is str and len(arrived) < len(given):
-            yield MinorLoss(f"`{where}[{key!r}]` would be missing, because its type has no such key")
+        elif len(arrived) < len(given) or (arguments and _is_a(key, arguments[0])):
+            yield MinorLoss(
+                f"`{where}[{key!r}]` would be missing: its type lacks this key, or reads it as another"
+            )
 
 
 def _find_in_collection(given: Collection[Any], arrived: Any, kind: Any, where: str) -> Iterator[str]:
