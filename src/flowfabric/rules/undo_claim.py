@@ -6,6 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from flowfabric.contract.errors import StaleLease
 from flowfabric.contract.execution import ExecutionRecord
 from flowfabric.contract.lease import BY_LIMIT
 from flowfabric.contract.payloads import Fence
@@ -43,6 +44,14 @@ def turn_back(loaded: Loaded, fence: Fence, now_ms: int, until_ms: int | None = 
     state = _waiting(AttemptState.ATTEMPT_INTERRUPTED, until_ms)
     after = _until(transitions.leave(record, state, now_ms, attempt=attempt), until_ms)
     return accept(loaded, after, None, event)
+
+
+def deny_lease(loaded: Loaded, fence: Fence, now_ms: int, until_ms: int | None) -> Decision[Any]:
+    """Do `turn_back` unless the lease was renewed: its worker then has it from another copy of the claim."""
+    lease = loaded.record.lease
+    if lease is not None and lease.renewed_at_ms is not None:
+        return fencing.refuse(StaleLease(lease_epoch=lease.lease_epoch))
+    return turn_back(loaded, fence, now_ms, until_ms)
 
 
 def _waiting(attempt: AttemptState, until_ms: int | None) -> StateVector:

@@ -87,6 +87,21 @@ async def test_a_repeated_claim_counts_once(world: World) -> None:
     assert (await world.budget.describe(budget_id="b")).reserved == {"tokens": 60}
 
 
+@pytest.mark.parametrize("second", [LIMITED, policy()], ids=["with limits", "without"])
+async def test_a_late_copy_of_a_claim_leaves_renewed_leases_alone(world: World, second: Any) -> None:
+    """The copy finds more leases than it takes. Their worker has them from a repetition, and runs them."""
+    await world.budget.create(budget_id="b", hard={"tokens": 999})
+    await world.create(policy=LIMITED)
+    await world.create(policy=second)
+    claim_id = mint_uuid()
+    leases = await world.claim(claim_id=claim_id, max_tasks=2)
+    for lease in leases:
+        await world.lease.renew(lease)
+    assert (len(leases), len(await world.claim(claim_id=claim_id, max_tasks=1))) == (2, 1)
+    for lease in leases:
+        await world.execution.complete(lease)
+
+
 @pytest.mark.parametrize("quota_id", ["kind:k", "lane:default"])
 async def test_a_claim_at_a_full_limit_is_repeated_anywhere(local: World, quota_id: str) -> None:
     """A claim that took a freed slot gets its lease again, also from another process that finds the limit full."""

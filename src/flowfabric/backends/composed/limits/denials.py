@@ -19,7 +19,7 @@ from flowfabric.contract.step import StepList
 from flowfabric.contract.suspension import REJECTION_FAILS, Suspend, SuspensionReason, WaitpointCreate
 from flowfabric.contract.transient import suppress_refusal
 from flowfabric.rules.admission import Denial
-from flowfabric.rules.undo_claim import turn_back
+from flowfabric.rules.undo_claim import deny_lease
 
 
 async def deny(
@@ -52,7 +52,7 @@ async def deny(
             return False
         await decided.decide(
             lease.execution_id,
-            lambda loaded, now_ms: turn_back(loaded, lease.fence, now_ms, denial.again_at_ms),
+            lambda loaded, now_ms: deny_lease(loaded, lease.fence, now_ms, denial.again_at_ms),
             fence=lease.fence,
         )
         return True
