@@ -6,8 +6,10 @@ from typing import Any
 import pytest
 from pydantic import BaseModel, ConfigDict, Field, RootModel, model_validator
 
-from flowfabric import App, Context, SyncContext
+from flowfabric import App, Context, PermanentError, SyncContext, TaskFailed
 from flowfabric.contract.errors import Misuse
+from flowfabric.contract.payloads import Payload
+from flowfabric.worker import kept_undos
 from flowfabric.worker.returned import decode_step
 from flowfabric.worker.step_records import payload_of
 
@@ -137,6 +139,38 @@ def flowfabric_app() -> App:
 @pytest.mark.parametrize("task", [loads, loads_plainly])
 def test_tasks_get_them_unset(ff, task) -> None:
     assert ff.submit(task).result() == SET
+
+
+restored = []
+
+
+def restore(patch: Patch, note: str | None) -> None:
+    restored.append((patch.model_dump(exclude_unset=True), note))
+
+
+@app.task
+async def renames(ctx: Context) -> None:
+    async def rename() -> None:
+        await ctx.undo("inner", restore, PATCH, None)  # only its stored arguments are known afterwards
+        await ctx.step("inner", load)
+
+    await ctx.step("rename", rename)
+    raise PermanentError("no")
+
+
+def test_an_undo_function_gets_them_unset(ff) -> None:
+    restored.clear()
+    with pytest.raises(TaskFailed):
+        ff.submit(renames).result()
+    assert restored == [(SET, None)]
+
+
+def test_a_registration_of_an_earlier_version_is_the_same() -> None:
+    undo = kept_undos.Undo("rename", restore, (PATCH, None))
+    now = kept_undos.keep(undo)
+    then = Payload(now.data.replace(b'"phone"', b'"eMail":null,"phone"'))
+    assert then != now and kept_undos.is_same(then, now)
+    assert kept_undos.find(kept_undos.read(then), restore).registered == kept_undos.plain_arguments(undo)
 
 
 def dumps(patch: Patch) -> dict:

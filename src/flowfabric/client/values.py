@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
@@ -218,9 +219,12 @@ class TypedDecoder:
         Partial updates depend on that, and so do clients of language models that send an answer back. The JSON stays
         whole if the decoded value would differ, as it does for a model in a `dict[str, Any]`.
         """
-        shorter = _SET_FIELDS_ENCODER.encode(value) if self.has_models else data
-        is_same = len(shorter) < len(data) and self.decode_result(shorter) == self.decode_result(data)
-        return shorter if is_same else data
+        if self.has_models and b"null" in data:
+            with suppress(Exception):  # validators, serializers and comparisons are the user's code
+                shorter = _SET_FIELDS_ENCODER.encode(value)
+                if len(shorter) < len(data) and self.decode_result(shorter) == self.decode_result(data):
+                    return shorter
+        return data
 
 
 def _is_foreign(kind: type) -> bool:

@@ -10,7 +10,7 @@ import importlib
 import inspect
 import sys
 import typing
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from types import MappingProxyType
 from typing import Any, Final
@@ -97,12 +97,22 @@ def plain_arguments(undo: Undo) -> dict[str, Any] | None:
 
 
 def _plain(kept: UndoEntry) -> dict[str, Any] | None:
-    return msgspec.json.decode(describe_files(bytes(kept.arguments)))
+    arguments: dict[str, Any] | None = msgspec.json.decode(describe_files(bytes(kept.arguments)))
+    return arguments and {name: _without_nulls(value) for name, value in arguments.items()}
+
+
+def _without_nulls(plain: Any) -> Any:
+    """Leave out members that are null: earlier versions have stored the unset fields of models so."""
+    if isinstance(plain, dict):
+        members = typing.cast("dict[str, Any]", plain).items()
+        return {name: _without_nulls(part) for name, part in members if part is not None}
+    return [*map(_without_nulls, typing.cast("list[Any]", plain))] if isinstance(plain, list) else plain
 
 
 def is_same(one: Payload, other: Payload) -> bool:
     """Compare encoded registrations. A file counts by its content: a stored one is the run's own copy."""
-    return describe_files(one.data) == describe_files(other.data)
+    first, second = (_without_nulls(msgspec.json.decode(describe_files(each.data))) for each in (one, other))
+    return msgspec.json.encode(first) == msgspec.json.encode(second)
 
 
 def has_drifted(stored: Undo, replayed: Undo) -> bool:
@@ -153,8 +163,13 @@ def _encode_arguments(undo: Undo) -> msgspec.Raw:
     """Return arguments as JSON, if they would come back as they are."""
     try:
         bound = inspect.signature(undo.function).bind(*undo.args, **undo.kwargs).arguments
-        data = msgspec.Raw(encode_json(bound, whole=True))
-        found, hints = _decode_arguments(undo.function, data).arguments, _hints(undo.function)
+        decoders, hints = _decoders(undo.function, bound), _hints(undo.function)
+        parts = {
+            name: decoders[name].keep_unset(each, encode_json(each, whole=True))
+            for name, each in bound.items()
+        }
+        data = msgspec.Raw(msgspec.json.encode({name: msgspec.Raw(part) for name, part in parts.items()}))
+        found = {name: decoders[name].decode(part) for name, part in parts.items()}
         for name, value in bound.items():
             losses = find_losses(value, found[name], hints.get(name), name)
             is_known = name in hints and all(isinstance(loss, MinorLoss) for loss in losses)
@@ -166,16 +181,23 @@ def _encode_arguments(undo: Undo) -> msgspec.Raw:
 
 
 def _decode_arguments(function: Callable[..., object], data: msgspec.Raw) -> inspect.BoundArguments:
-    signature, hints = inspect.signature(function), _hints(function)
-    found: dict[str, Any] = {}
-    for name, value in _RAW_OBJECT.decode(data).items():
-        kind, hint = signature.parameters[name].kind, hints.get(name, Any)
+    parts = _RAW_OBJECT.decode(data)
+    found = {name: decoder.decode(parts[name]) for name, decoder in _decoders(function, parts).items()}
+    signature = inspect.signature(function)
+    return inspect.BoundArguments(signature, found)  # pyright: ignore[reportArgumentType] -- any mapping does
+
+
+def _decoders(function: Callable[..., object], names: Iterable[str]) -> dict[str, TypedDecoder]:
+    parameters, hints = inspect.signature(function).parameters, _hints(function)
+    found: dict[str, TypedDecoder] = {}
+    for name in names:
+        kind, hint = parameters[name].kind, hints.get(name, Any)
         if kind is inspect.Parameter.VAR_POSITIONAL:
             hint = tuple[hint, ...]
         elif kind is inspect.Parameter.VAR_KEYWORD:
             hint = dict[str, hint]
-        found[name] = TypedDecoder(hint, f"argument {name} of {name_of(function)}").decode(value)
-    return inspect.BoundArguments(signature, found)  # pyright: ignore[reportArgumentType] -- any mapping does
+        found[name] = TypedDecoder(hint, f"argument {name} of {name_of(function)}")
+    return found
 
 
 def _hints(function: Callable[..., object]) -> Mapping[str, Any]:

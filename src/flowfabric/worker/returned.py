@@ -49,7 +49,7 @@ def decode_step(name: str, function: Callable[..., Any], payload: Payload) -> An
 
 def keep_unset(function: Callable[..., Any], value: object, payload: Payload) -> Payload:
     """Do `TypedDecoder.keep_unset` for a step's result."""
-    if b"null" in payload.data:
+    if b"null" in payload.data:  # most results need no decoder here
         with suppress(Exception):  # the result is stored in any case; `decode_step` reports its errors
             return Payload(_decoder_of(function).keep_unset(value, payload.data), JSON_CONTENT_TYPE)
     return payload
