@@ -10,7 +10,7 @@ import asyncio
 import functools
 import inspect
 import sys
-from collections.abc import Callable, Collection, Coroutine, Iterator
+from collections.abc import Callable, Collection, Coroutine
 from pathlib import PurePath
 from sys import (
     _getframe,  # pyright: ignore[reportPrivateUsage] -- the documented way to see one's caller
@@ -21,6 +21,7 @@ from typing import Any, Final, Literal, TypeVar, cast
 
 import msgspec
 
+from flowfabric.worker import held_calls
 from flowfabric.worker.attempt import CURRENT, Attempt
 from flowfabric.worker.branches import Task, with_creators
 from flowfabric.worker.errors import PermanentError
@@ -47,6 +48,13 @@ class Call(msgspec.Struct, frozen=True):
     about: Any
     """Its first argument: a name, or a task."""
     sort: Sort
+    task: Task | None = None
+    """The task that made it."""
+
+    @property
+    def is_given_up(self) -> bool:
+        """Whether a cancel explains that it has not begun."""
+        return self.coroutine in held_calls.GIVEN_UP or held_calls.is_cancelled(self.task)
 
     @property
     def place(self) -> str:
@@ -65,7 +73,8 @@ def call(name: str, sort: Sort = "work") -> Callable[[Function], Function]:
             coroutine: Any = function(self, *args, **kwargs)
             frame = _getframe(1)
             about = args[0] if args and sort != "report" else None  # which may be large
-            _note(self._run, Call(coroutine, frame.f_code, frame.f_lasti, name, about, sort))
+            task = asyncio.current_task(self._run.loop)
+            _note(self._run, Call(coroutine, frame.f_code, frame.f_lasti, name, about, sort, task))
             return coroutine
 
         return cast("Function", _mark_async(begin))
@@ -78,7 +87,10 @@ def note_function(coroutine: Any, name: str) -> None:
     run = CURRENT.get()
     if run is not None and not run.ended and inspect.iscoroutine(coroutine):
         frame = _getframe(2)
-        _note(run, Call(coroutine, frame.f_code, frame.f_lasti, name, None, "work"))
+        _note(
+            run,
+            Call(coroutine, frame.f_code, frame.f_lasti, name, None, "work", asyncio.current_task(run.loop)),
+        )
 
 
 def _mark_async(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -127,6 +139,8 @@ def _has_not_begun(call: Call) -> bool:
 def _report(run: Attempt, call: Call) -> None:
     """Fail the attempt, or warn, because of a call that was never awaited."""
     call.coroutine.close()
+    if call.is_given_up:
+        return
     message = f"{call.place} was never awaited, so it did nothing: write `await` before it"
     if call.sort == "report":
         if not run.is_past:
@@ -147,8 +161,8 @@ def look_back(run: Attempt) -> None:
     if not calls:
         return
     tasks = asyncio.all_tasks()
-    scheduled = _awaited_by(tasks)
-    goes_on = _awaited_by([task for task in tasks if not _is_ending(run, task)])
+    scheduled = _held_by(tasks)
+    goes_on = _held_by([task for task in tasks if not _is_ending(run, task)])
     for each in calls:
         if each.coroutine not in scheduled and _has_not_begun(each):
             _report(run, each)
@@ -180,18 +194,17 @@ def explain(run: Attempt, message: str) -> str | None:
     if "coroutine" not in message:
         return None
     for each in run.calls:
-        if _has_not_begun(each):
+        if _has_not_begun(each) and not each.is_given_up:
             each.coroutine.close()
             return f"{each.place} was never awaited: write `await` before it ({message})"
     return None
 
 
+def _held_by(tasks: Collection[Task]) -> set[Any]:
+    """Return the coroutines that tasks await now or later."""
+    return _awaited_by(tasks).union(*(held_calls.BY_BRANCH.get(task, ()) for task in tasks))
+
+
 def _awaited_by(tasks: Collection[asyncio.Task[Any]]) -> set[Any]:
     """Return the coroutines that tasks run, and the ones that these await."""
-    return {each for task in tasks for each in _chain(task.get_coro())}
-
-
-def _chain(coroutine: Any) -> Iterator[Any]:
-    while inspect.iscoroutine(coroutine):
-        yield coroutine
-        coroutine = coroutine.cr_await
+    return {each for task in tasks for each in held_calls.await_chain(task.get_coro())}

@@ -22,6 +22,7 @@ from flowfabric.contract.errors import Misuse
 from flowfabric.contract.step import StepDone, short_name
 from flowfabric.deadlines import cancels_of
 from flowfabric.worker.errors import PermanentError
+from flowfabric.worker.held_calls import give_up
 
 if TYPE_CHECKING:
     from flowfabric.worker.steps import Steps
@@ -98,6 +99,7 @@ async def first(
     finally:
         for each in pending:
             if inspect.iscoroutine(each) and inspect.getcoroutinestate(each) == inspect.CORO_CREATED:
+                give_up(each)
                 each.close()
             elif isinstance(each, asyncio.Future):
                 each.cancel()

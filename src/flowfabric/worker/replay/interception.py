@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
 from flowfabric.worker.attempt import HANDLED, Attempt, handled_error
+from flowfabric.worker.held_calls import note_branch
 from flowfabric.worker.in_step import is_in_step
 from flowfabric.worker.replay.timers import site_of
 from flowfabric.worker.steps import steps_of
@@ -48,7 +49,10 @@ def _create_task(
     loop: asyncio.AbstractEventLoop, create: Callable[..., asyncio.Task[Any]], /, *args: Any, **options: Any
 ) -> asyncio.Task[Any]:
     if (run := _calling_attempt(loop)) is None:
-        return create(*args, **options)
+        task = create(*args, **options)
+        if is_in_step() and args:
+            note_branch(task, args[0])
+        return task
     former = HANDLED.set(handled_error())
     try:
         task = create(*args, **options)
@@ -57,6 +61,8 @@ def _create_task(
     if run.branches is None:
         run.branches = WeakKeyDictionary()
     run.branches[task] = asyncio.current_task(run.loop)
+    if run.calls and args:
+        note_branch(task, args[0])
     run.new_branches += 1
     run.loop.call_soon(_has_begun, run)  # just after the task's first round
     return task

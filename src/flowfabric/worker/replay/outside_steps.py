@@ -20,6 +20,8 @@ from flowfabric.worker.task_output import TaskLog
 
 _LIBRARY_FOLDERS: Final = {"site-packages", "dist-packages"}
 _FIRST: Final = "flowfabric.worker.replay.first"
+_TRACERS: Final = ("opentelemetry.", "sentry_sdk.")
+"""They wrap the coroutine of every task."""
 _STANDARD_LIBRARY: Final = PurePath(asyncio.__file__).parents[1]
 _WAITS_FOR_BRANCHES: Final = (
     *("asyncio.locks", "asyncio.queues", "asyncio.taskgroups", "asyncio.tasks", "asyncio.timeouts"),
@@ -86,7 +88,8 @@ def _frames_of(task: Task) -> Iterator[FrameType]:
     """Yield the frames of a suspended task, outermost first."""
     awaited: object = task.get_coro()
     while (frame := getattr(awaited, "cr_frame", None)) is not None:
-        yield frame
+        if not _module_of(frame).startswith(_TRACERS):
+            yield frame
         awaited = getattr(awaited, "cr_await", None)
 
 

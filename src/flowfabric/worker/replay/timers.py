@@ -14,6 +14,7 @@ import msgspec
 
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.step import NOTE, StepDone, StepInfo
+from flowfabric.worker.held_calls import give_up
 
 EXPIRED: Final = "time passed: "
 """Prefix of entries that list the timers which expired before the rest of their turn."""
@@ -72,6 +73,8 @@ class Timer(msgspec.Struct, eq=False, weakref=True):
         """Call back, unless it has fired or was cancelled."""
         if self.is_set:
             self.has_fired = True
+            if self.task is not None and not self.site.is_sleep:
+                give_up(self.task.get_coro())
             self.callback()
 
     def is_among(self, objects: Container[int]) -> bool:
