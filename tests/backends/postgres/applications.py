@@ -34,7 +34,7 @@ class Application:
             psycopg.AsyncConnection,
             AsyncConnection,
         )
-        return isinstance(raw, (*kinds, AsyncSession, async_scoped_session))
+        return issubclass(raw.__class__, (*kinds, AsyncSession, async_scoped_session))
 
     async def buy(self, purchase: int) -> None:
         """Make the application's own change."""

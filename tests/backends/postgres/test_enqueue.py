@@ -327,6 +327,22 @@ async def test_codecs_of_the_application_do_no_harm(shop: PostgresBackend, place
     assert await listed(shop) == [enqueued.id]
 
 
+async def test_a_connection_behind_a_tracers_proxy(shop: PostgresBackend, place: str) -> None:
+    class Traced:
+        __class__ = asyncpg.Connection
+
+        def __getattr__(self, name):
+            return getattr(connection, name)
+
+    connection = await asyncpg.connect(place)
+    try:
+        async with connection.transaction():
+            enqueued = await flowfabric.enqueue(Traced(), ship, purchase=1)
+    finally:
+        await connection.close()
+    assert await listed(shop) == [enqueued.id]
+
+
 async def test_without_a_transaction_it_is_misuse(shop: PostgresBackend, place: str) -> None:
     """A connection that would commit by itself is refused, since nothing would be transactional about it."""
     connection = await asyncpg.connect(place)

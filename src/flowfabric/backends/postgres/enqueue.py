@@ -301,7 +301,8 @@ def inside(connection: Any, schema: str = SCHEMA_DEFAULT) -> Inside:
 
 def _asyncpg(connection: Any) -> AsyncConnection | None:
     driver: Any = sys.modules["asyncpg"]
-    if not isinstance(connection, (driver.Connection, driver.pool.PoolConnectionProxy)):
+    # asyncpg's `isinstance` does not look through a proxy, such as Datadog's.
+    if not issubclass(connection.__class__, (driver.Connection, driver.pool.PoolConnectionProxy)):
         return None
     if not connection.is_in_transaction():
         raise Misuse(f"{_ALONE}: use `async with connection.transaction():`")
