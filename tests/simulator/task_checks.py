@@ -85,9 +85,13 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
         for line in history.warnings
         if "attempt_abandoned" in line
     }
+    # No server may answer during the whole drain of a worker.
+    gone = {str(note.by) for note in history.notes["start"] if note.by.died_at and history.had("kill_server")}
+    gone -= {call.by for call in history.called("worker.mark_dead") if call.is_ok}
     for run_id, run in outcome.runs.items() if not (is_unheard or history.had(*SILENCING_FAULTS)) else ():
         for event in run.lease_events if run.info.kind != scripted.KIND else ():
-            if event.reason == "lease_expired" and event.lease_id not in overtaken:
+            is_excused = event.lease_id in overtaken or event.worker_instance in gone
+            if event.reason == "lease_expired" and not is_excused:
                 history.violate("a lease runs out without a cause", event, run_id)
             elif event.reason == STOPPED and event.name.value == "released" and run_id not in refused:
                 history.violate("a worker drops a run without a cause", event, run_id)
