@@ -34,12 +34,19 @@ from flowfabric.contract.errors import (
     WorkerNotRegistered,
 )
 from flowfabric.contract.ids import ExecutionId
-from flowfabric.contract.lease import LeaseRenew
 from flowfabric.contract.worker import WorkerHeartbeat, WorkerListen, WorkerRegister
 from flowfabric.deadlines import within
 from flowfabric.telemetry import log, metrics
 from flowfabric.virtual_time import clock_of, is_virtual
-from flowfabric.worker.leases import NOT_KEPT, RENEWAL_PART, UNHEALTHY_AFTER, HeldLease, loss_reason, pause_s
+from flowfabric.worker.leases import (
+    NOT_KEPT,
+    RENEWAL_PART,
+    UNHEALTHY_AFTER,
+    HeldLease,
+    loss_reason,
+    pause_s,
+    renewal_of,
+)
 
 _LOG: Final = log.get_logger("flowfabric.worker")
 
@@ -301,16 +308,11 @@ class LeaseKeeper:
         task.add_done_callback(self._calls.discard)
 
     async def _renew(self, stores: Stores, held: HeldLease) -> None:
-        lease = held.lease
         asked_at = held.asked_at
         deadline_s = max(CALL_DEADLINE_MIN_S, min(CALL_DEADLINE_MAX_S, held.ttl_s / RENEWAL_PART))
         try:
             async with within(deadline_s):
-                renewed = await stores.lease.renew(
-                    LeaseRenew(
-                        execution_id=lease.execution_id, fence=lease.fence, lease_ttl_ms=lease.lease_ttl_ms
-                    )
-                )
+                renewed = await stores.lease.renew(renewal_of(held.lease))
         except Refused as error:
             metrics.lease_renewed("error")
             if (reason := loss_reason(error)) is not None:
@@ -321,8 +323,7 @@ class LeaseKeeper:
             metrics.lease_renewed("error")
             self._count_failure(held, str(error) or "no answer in time")
         else:
-            # A notice of its loss may have overtaken this answer. Then the next renewal stays due.
-            held.note_renewal(min(asked_at, held.asked_at), renewed.lease_expires_at_ms)
+            held.note_renewal(asked_at, renewed.lease_expires_at_ms)
             metrics.lease_renewed("ok")
         finally:
             held.renewing = False

@@ -10,15 +10,17 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import cached_property
 from typing import Any, Final, TypeVar
 
+from flowfabric.contract.backend import Stores
 from flowfabric.contract.errors import (
     ExecutionNotActive,
     FlowFabricError,
     Refused,
     Unavailable,
 )
-from flowfabric.contract.lease import Lease, LeaseRelease
+from flowfabric.contract.lease import Lease, LeaseRelease, LeaseRenew
 from flowfabric.contract.operations import OPERATIONS
 from flowfabric.contract.states import TerminalOutcome
 from flowfabric.contract.transient import TRANSIENT
@@ -102,18 +104,39 @@ class HeldLease:
         """Say whether the store has ended the lease."""
         return self.lost_reason in OVER
 
+    @property
+    def is_in_doubt(self) -> bool:
+        """Say whether another worker may have the run by now."""
+        return self.now() - self.renewed_at >= self.ttl_s
+
+    async def confirm(self, stores: Stores) -> None:
+        """Wait until the lease is renewed or lost, if it is in doubt. Else a former holder would repeat paid work."""
+        async with self._confirming:
+            try:
+                while self.is_in_doubt and self.lost_reason is None:
+                    asked_at = self.asked_at = self.now()
+                    renewed = await self.persist(stores.lease.renew, renewal_of(self.lease))
+                    self.note_renewal(asked_at, renewed.lease_expires_at_ms)
+            except FlowFabricError as error:
+                self.is_lost_by(error)
+
+    @cached_property
+    def _confirming(self) -> asyncio.Lock:
+        return asyncio.Lock()
+
     def store_now_ms(self) -> int:
         """Estimate the store's clock."""
         return int(self.now() * 1_000 + self.store_offset_ms)
 
     def note_renewal(self, asked_at: float, expires_at_ms: int) -> None:
         """Note a renewal that was asked for at `asked_at`."""
-        self.renewed_at = asked_at
+        # A notice of its loss may have overtaken the answer. Then the next renewal stays due.
+        self.renewed_at = min(asked_at, self.asked_at)
         self.failures = 0
         self.store_offset_ms = expires_at_ms - self.lease.lease_ttl_ms - self.now() * 1_000
 
     def renew_now(self) -> None:
-        """Have the lease renewed at the next opportunity, which tells whether it still is one."""
+        """Have the lease renewed at the next opportunity. It is in doubt until then."""
         self.renewed_at = self.asked_at = float("-inf")
 
     def lose(self, reason: str) -> None:
@@ -162,6 +185,11 @@ def pause_s(tries: int, longest_s: float = PAUSE_MAX_S) -> float:
     """Return how long to wait after that many failures in a row: doubling, bounded, half to all of it by chance."""
     bound = min(longest_s, FIRST_PAUSE_S * 2.0 ** min(tries, 16))
     return bound * (0.5 + random.random() / 2)  # noqa: S311 -- spreads load, protects nothing
+
+
+def renewal_of(lease: Lease) -> LeaseRenew:
+    """Return the command that renews a lease for its whole length."""
+    return LeaseRenew(execution_id=lease.execution_id, fence=lease.fence, lease_ttl_ms=lease.lease_ttl_ms)
 
 
 def release_of(lease: Lease, reason: str) -> LeaseRelease:
