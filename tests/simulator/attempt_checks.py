@@ -10,6 +10,7 @@ from typing import Any
 from flowfabric.backends.losses import OTHER_VERSION
 from flowfabric.client.durations import milliseconds
 from flowfabric.contract.lease import NO_KIND, LeasesClaimed
+from tests.simulator.cluster import LEASE_TTL_S
 from tests.simulator.faults import FAULTS
 from tests.simulator.history import History
 from tests.simulator.lateness import DELAYING_FAULTS
@@ -146,6 +147,21 @@ def check_stopping(outcome: Outcome, history: History) -> None:
         end = next((each for each in ends if each.reason != "marked_dead"), None)  # the dead get no notice
         if end is not None and outcome.seconds(end.at_ms) < note.t - 0.1:
             history.violate("a step begins after its lease has ended", (note, end), note.run)
+
+
+def check_former_holders(outcome: Outcome, history: History) -> None:
+    """No step begins after a whole lease without a renewal: another worker may have the run."""
+    held_at = defaultdict(list)
+    for note in history.notes["start"]:
+        held_at[note.run, note.epoch].append(note.t)
+    for call in history.called("lease.renew"):
+        if call.is_ok:
+            held_at[call.command.execution_id, call.command.fence.lease_epoch].append(call.began)
+    for note in history.notes["begin"]:
+        is_held = any(0 <= note.t - at < LEASE_TTL_S + 0.1 for at in held_at[note.run, note.epoch])
+        # A worker may freeze between its look at the clock and the step.
+        if not is_held and not history.had("freeze_worker", since=note.t - 0.1):
+            history.violate("a step begins under a lease that may have run out", note, note.run)
 
 
 def check_claims(outcome: Outcome, history: History) -> None:

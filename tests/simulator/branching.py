@@ -81,6 +81,8 @@ class Branching:
             async with asyncio.timeout(item["timeout"]):
                 value = ["in time", await self.do(inner)]
         except TimeoutError:
+            if "pause" in item:
+                await self.do({"do": "sleep", "name": f"{item['name']}.pause", "seconds": item["pause"]})
             value = ["again", await self.do(others[0] if others else inner)]
         return [value, await busy]
 

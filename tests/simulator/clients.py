@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import uuid
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -218,7 +219,9 @@ class Clients:
 
     async def _submit_script(self, event: dict[str, Any]) -> None:
         client = self.of["default"]
-        run = mint_execution_id((await persist(client.stores.capabilities)).partitions)
+        # The id is of a key, so a workflow is kept until late copies of its create have come.
+        of_key = uuid.uuid5(uuid.uuid4(), event["id"])
+        run = mint_execution_id((await persist(client.stores.capabilities)).partitions, value=of_key)
         store = client.stores.flow if len(event["scripts"]) > 1 else client.stores.execution
         is_created = await persist(partial(store.create, scripted.command_of(event, run)))
         self._runs[event["id"]].set_result(is_created and (client, client.run(run)))

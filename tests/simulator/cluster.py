@@ -31,6 +31,7 @@ from tests.simulator.store import RETENTION_MS, Store
 WORKERS = 3
 """Workers of the default namespace; each other namespace has one."""
 CONCURRENCY = 6
+LEASE_TTL_S = 10
 RESTART_S = 0.5
 
 
@@ -117,7 +118,7 @@ class Cluster:
                 capabilities=["gpu"] * (slot < len(self.namespaces)),
                 stores_factory=None if backend else connect,
                 source=Source(),
-                lease_ttl=10,
+                lease_ttl=LEASE_TTL_S,
                 liveness_ttl=20,
                 drain_timeout=5,
             )

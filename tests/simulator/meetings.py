@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+from tests.simulator.cluster import LEASE_TTL_S
 from tests.simulator.drawer import Event
 from tests.simulator.tasks import BUDGET, RENAMED, Item
 
@@ -58,6 +59,11 @@ def _meetings(events: list[Event]) -> list[Event]:
                 {"do": "crash", "name": "crash", "times": 1},
             ]
             found.append(run | {"kind": "simple", "plan": plan})
+        elif each.get("id") == "r2" and '"again"' in json.dumps(each):
+            nap = {"do": "sleep", "name": "nap", "seconds": 4}
+            call = {"do": "call", "name": "call", "how": "call", "catch": 0, "kinds": ["simple"]}
+            again = {"do": "again", "name": "again", "items": [call | {"plans": [[nap]]}], "timeout": 1}
+            found.append(run | {"kind": "simple", "plan": [again | {"pause": 2}, nap]})
         elif each.get("result_bytes") == 0:
             call = {
                 "do": "call",
@@ -73,6 +79,10 @@ def _meetings(events: list[Event]) -> list[Event]:
         elif each.get("id") == "r4" and '"blocking"' in json.dumps(each):
             slow = {"seconds": 9, "blocking": 1, "retries": 0, "backoff": 1, "timeout": 2, "undo": "before"}
             found.append(run | {"kind": "simple", "plan": [failing | slow | {"keyed": 1}]})
+    for cut in [each for each in events if each.get("fault") == "cut_worker"][:1]:
+        idle = {"do": "idle", "name": "dawdle", "seconds": LEASE_TTL_S + 1}
+        found += [run | {"kind": "simple", "plan": [idle, stored]}] * 6
+        found.append(cut | {"t": 0.5, "seconds": LEASE_TTL_S + 2})
     for deploy in [each for each in events if each.get("fault") == "deploy"][:1]:
         call = {"do": "call", "name": "call", "how": "call", "catch": 0, "unnamed": 1, "kinds": [*RENAMED]}
         call["plans"] = [[{"do": "sleep", "name": "sleep", "seconds": 8}]]

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from tests.simulator.history import History
-from tests.simulator.outcome import Outcome
+from tests.simulator.outcome import NEVER, Outcome
 
 PIVOT = "step.pivot"
 
@@ -22,7 +22,14 @@ def _reruns(outcome: Outcome, history: History) -> Iterator[Any]:
 def check_values(outcome: Outcome, history: History) -> None:
     """Items before the step have their values, and steps from there on run again."""
     for rerun in _reruns(outcome, history):
-        notes = [each for each in history.notes["got"] if each.run == rerun.run]
+        # Another operator may start the run over when the rerun has succeeded.
+        others = (
+            call.began
+            for call in history.called("execution.replay")
+            if call.command.execution_id == rerun.run and call.may_have_worked and not call.command.from_step
+        )
+        until = min((at for at in others if at > rerun.t), default=NEVER)
+        notes = [each for each in history.notes["got"] if each.run == rerun.run and each.t < until]
         first = {each.name: each.value for each in notes if each.epoch == rerun.epoch}
         rerun_attempt = min((each.attempt for each in notes if each.epoch > rerun.epoch), default=0)
         for note in (each for each in notes if each.epoch > rerun.epoch and each.name in first):

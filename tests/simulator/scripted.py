@@ -54,7 +54,7 @@ def command_of(event: dict[str, Any], run: Any) -> ExecutionCreate | FlowCreate:
     """Return the command that creates a single run, or a workflow whose last member waits for the others."""
     *others, last = event["scripts"]
     if not others:
-        return ExecutionCreate(execution_id=run, **_fields(last))
+        return ExecutionCreate(execution_id=run, idempotency_key=event["id"], **_fields(last))
     members = [FlowMember(name=str(number), **_fields(each)) for number, each in enumerate(others)]
     after = tuple(After(each.name, f"/results/{each.name}") for each in members)
     join = msgspec.convert({"name": "last", "kind": KIND} | event.get("join", {}), FlowMember)
