@@ -154,7 +154,9 @@ def check_step_counts(outcome: Outcome, history: History) -> None:
         command, run = call.command, call.command.execution_id
         for name in command.forget:
             stored.pop((run, name), None)
-        for step in command.steps if call.is_ok else ():
+        # A frozen worker gets its answer late, and the next holder may have forgotten those steps by then.
+        is_in_order = outcome.epoch_at(run, call.ended) <= command.fence.lease_epoch
+        for step in command.steps if call.is_ok and is_in_order else ():
             is_again = stored.setdefault((run, step.name), command) != command
             if is_again and command.after is not None and run not in anew and outcome.is_one_story(run):
                 history.violate("a stored name is sent as a new one", command, run)
