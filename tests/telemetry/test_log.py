@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import subprocess
 import sys
 from typing import Any
@@ -162,3 +163,19 @@ def test_programs_own_structlog() -> None:
         "count": 1,
         "event": "began",
     }
+
+
+@pytest.mark.parametrize("flags", [(), ("-u",)], ids=["buffered", "unbuffered"])
+@pytest.mark.parametrize("style", ["json", "text"])
+def test_a_line_is_one_write(style: str, flags: tuple[str, ...]) -> None:
+    """Else the lines of processes that share standard error run into each other. A datagram is one write."""
+    code = (
+        SPEAK.format(configure=f'log.configure("info", "{style}")') + 'early.info("long", text="x" * 9_000)'
+    )
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    with ours:
+        with theirs:
+            environment = {**os.environ, "PYTHONUNBUFFERED": ""}
+            subprocess.run([sys.executable, *flags, "-c", code], stderr=theirs, env=environment, check=True)
+        writes = list(iter(lambda: ours.recv(65_536), b""))
+    assert [each[-1:] for each in writes] == [b"\n"] * 6

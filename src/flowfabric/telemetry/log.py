@@ -64,7 +64,8 @@ def configure(level: Level = "info", style: Format = "auto", *, first: Processor
     structlog.configure(
         processors=[*([first] if first is not None else []), *shared, renderer],
         wrapper_class=structlog.make_filtering_bound_logger(LEVELS[level]),
-        logger_factory=structlog.PrintLoggerFactory(file=_StandardError()),  # pyright: ignore[reportArgumentType]
+        # One write a line: the processes of a worker share standard error.
+        logger_factory=structlog.WriteLoggerFactory(file=_StandardError()),  # pyright: ignore[reportArgumentType]
         cache_logger_on_first_use=False,
     )
     handler = logging.StreamHandler(sys.stderr)
