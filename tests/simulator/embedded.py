@@ -8,6 +8,7 @@ from typing import Any
 
 from flowfabric.contract.errors import FlowFabricError
 from flowfabric.contract.operations import OPERATIONS
+from tests.simulator.commits import watching
 from tests.simulator.history import Call, History
 from tests.simulator.loop import PROCESS, now
 
@@ -39,7 +40,8 @@ class Embedded:
         if operation.name == "lease.claim":
             self._claims[claim] = None
         try:
-            reply = await getattr(getattr(self._backend, operation.concept), operation.verb)(command)
+            with watching(operation.name, command):
+                reply = await getattr(getattr(self._backend, operation.concept), operation.verb)(command)
         except FlowFabricError as error:
             history.calls.append(Call(began, now(), operation.name, command, error, process.name))
             raise

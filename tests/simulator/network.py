@@ -20,6 +20,7 @@ from flowfabric.contract import ids
 from flowfabric.contract.errors import FlowFabricError, OutcomeUnknown, Unavailable, own_copy
 from flowfabric.server.app import InternalError
 from flowfabric.server.requests import ClientGone
+from tests.simulator.commits import watching
 from tests.simulator.history import Call, History
 from tests.simulator.loop import PROCESS, Loop, Process, now
 
@@ -115,7 +116,8 @@ class Exchange:
         history.requests.append((began, name, self.command))
         history.reach(name)
         try:
-            reply = await application._call(self.operation, self.command, self._receive)
+            with watching(name, self.command):
+                reply = await application._call(self.operation, self.command, self._receive)
         except ClientGone:
             reply = Unavailable("the client has left")
         except FlowFabricError as error:

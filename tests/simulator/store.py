@@ -22,6 +22,7 @@ from flowfabric.backends.sqlite.ledger import SqliteLedger
 from flowfabric.backends.sqlite.wal import REFUSE_BYTES
 from flowfabric.backends.sqlite.writer import Writer
 from flowfabric.contract.errors import OutcomeUnknown, ResourceExhausted, Unavailable
+from tests.simulator.commits import WatchedLedger
 from tests.simulator.loop import EPOCH_S, PROCESS, Loop, Process, now
 from tests.simulator.records import Records
 
@@ -63,7 +64,7 @@ class Store:
     def open(self, *, has_faults: bool = True) -> Any:
         """Return a backend for the current process."""
         sqlite_backend.Writer = partial(_Writer, self, has_faults)
-        sqlite_backend.SqliteLedger = self._share if self._is_shared and has_faults else SqliteLedger
+        sqlite_backend.SqliteLedger = partial(self._open_ledger, is_shared=self._is_shared and has_faults)
         backend = sqlite_backend.SqliteBackend(
             TARGET,
             None,
@@ -80,8 +81,10 @@ class Store:
             backend._poll = process.start(backend._poll_forever())
         return backend
 
-    def _share(self, writer: Writer) -> SharedLedger:
-        return SharedLedger(Records(self, writer), PROCESS.get().start)
+    def _open_ledger(self, writer: Writer, *, is_shared: bool) -> WatchedLedger:
+        if is_shared:
+            return WatchedLedger(SharedLedger(Records(self, writer), PROCESS.get().start))
+        return WatchedLedger(SqliteLedger(writer))
 
     def snapshot(self) -> sqlite3.Connection:
         copy = sqlite3.connect(":memory:")

@@ -10,7 +10,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Final
 
-from flowfabric.contract.errors import Refused, RequestTimeout, ResourceExhausted, Unavailable
+from flowfabric.contract.errors import OutcomeUnknown, Refused, RequestTimeout, ResourceExhausted, Unavailable
 
 TRANSIENT: Final = (Unavailable, ResourceExhausted, RequestTimeout)
 
@@ -24,3 +24,12 @@ def suppress_refusal() -> Generator[None]:
         raise
     except Refused:
         return
+
+
+@contextmanager
+def after_change(change: str) -> Generator[None]:
+    """Turn a transient error into an unknown outcome: as it is, it says that the operation has changed nothing."""
+    try:
+        yield
+    except TRANSIENT as error:
+        raise OutcomeUnknown(f"{change}, then: {error.message}", **error.details) from error

@@ -70,7 +70,5 @@ def translate(error: sqlite3.Error, *, committing: bool = False) -> FlowFabricEr
     if code in _INPUT_OUTPUT:
         if committing:
             return OutcomeUnknown("the disk reported an error while committing: repeat the call to be sure")
-        return Unavailable(
-            "the disk reported an error: is it full, limited or failing? Nothing was changed", next=DISK_STEP
-        )
+        return Unavailable("the disk reported an error: is it full, limited or failing?", next=DISK_STEP)
     return Corrupt(f"the store answered in a way that it should not: {error}")

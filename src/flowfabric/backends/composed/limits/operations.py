@@ -45,6 +45,7 @@ from flowfabric.contract.quota import (
     QuotasBackedOff,
 )
 from flowfabric.contract.states import LeaseEventName
+from flowfabric.contract.transient import after_change
 from flowfabric.rules import defining, fencing, spending, transitions
 from flowfabric.rules.admission import resumable
 from flowfabric.rules.decision import Decision
@@ -116,8 +117,8 @@ def _then_resume(decide: Operate) -> Operate:
         status = await decide(decided, command)
         key = key_of("budget", command.budget_id)
         wants = (*_wants("budget", command.budget_id), (DocumentKind.HOLDER, None))
-        paused = await _decide(decided, command, lambda book: resumable(book, key), *wants)
         with suppress(FlowFabricError):  # they resume when their delay ends
+            paused = await _decide(decided, command, lambda book: resumable(book, key), *wants)
             await asyncio.gather(*(decided.decide(each, hurry) for each in paused[:AT_ONCE]))
         return status
 
@@ -247,7 +248,8 @@ async def _of_holder(
             event = transitions.event(loaded.record, LeaseEventName.SOFT_LIMIT, now_ms, reason=reason)
             return accept(loaded, replace(loaded.record, last_mutation_at_ms=now_ms), None, event)
 
-        await decided.decide(command.execution_id, note_event)
+        with after_change("the usage is counted"):
+            await decided.decide(command.execution_id, note_event)
     return outcome
 
 

@@ -1,12 +1,16 @@
-"""A change that was made is answered, also if its runs end and are removed before the operation is over."""
+"""Some operations go on after their first commit. From then on, no answer may say that nothing was changed."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from itertools import count
 
 import pytest
 
 from flowfabric.contract import limits
+from flowfabric.contract.errors import OutcomeUnknown, ResourceExhausted, Unavailable
+from flowfabric.contract.lease import Lease
+from flowfabric.contract.schedule import TaskSchedule
 from flowfabric.contract.states import FailureClass
 from tests.conformance.flow.building import flow_id, ids_of, member, run
 from tests.conformance.quota.killing import Process
@@ -17,22 +21,51 @@ MANY = 60
 """Members that one decision has no room for."""
 
 
-class Stalled(Process):
-    """A process that stands still after its n-th write, while others do all work and retention removes it."""
+class Counting(Process):
+    """A process that counts its commits down."""
 
-    def __init__(self, world: World, at: int) -> None:
+    def __init__(self, world: World, commits: int) -> None:
         super().__init__(world.backend)
         self.flow = self.decided.store("flow")
         self.schedule = self.decided.store("schedule")
-        self.world, self.writes_left = world, at
+        self.world, self.commits_left = world, commits
 
     async def settle(self, asked):
         decision = await super().settle(asked)
         if decision.record is not None or decision.others:
-            self.writes_left -= 1
-            if self.writes_left == 0:
-                await finish(self.world)
+            self.commits_left -= 1
+            if self.commits_left == 0:
+                await self.meanwhile()
         return decision
+
+    async def meanwhile(self) -> None:
+        """Follow the last commit."""
+
+    async def call(self, name: str, subject, fields) -> None:
+        if isinstance(subject, Lease):  # as the process that has given it out, it knows the run
+            await self.decided.settling.settle_below([subject.execution_id])
+        concept, _, verb = name.partition(".")
+        await getattr(getattr(self, concept), verb)(command(name, subject, **fields))
+
+
+class Stalled(Counting):
+    """It stands still after a commit, while others do all work and retention removes it."""
+
+    async def meanwhile(self) -> None:
+        await finish(self.world)
+
+
+class CutOff(Counting):
+    """It gets no connection after a commit."""
+
+    def __init__(self, world: World, commits: int, error: type[Exception]) -> None:
+        super().__init__(world, commits)
+        self.error = error
+
+    async def reach(self, call, argument):
+        if self.commits_left <= 0:
+            raise self.error
+        return await call(argument)
 
 
 async def finish(world: World) -> None:
@@ -98,6 +131,31 @@ async def fail_a_run_that_is_undone(world):
     return "execution.fail", lease, {"failure_class": FailureClass.PERMANENT}
 
 
+async def cancel_many(world):
+    for _ in range(3):
+        await world.create(policy=SHORT)
+    return "execution.change_many", None, {"action": "cancel", "kind": "k"}
+
+
+async def publish_schedules(world):
+    kinds = (f"a{world.now_ms}", f"b{world.now_ms}")
+    schedules = tuple(TaskSchedule(kind=kind, expression="@yearly") for kind in kinds)
+    return "schedule.publish", None, {"publisher": "app", "kinds": kinds, "schedules": schedules}
+
+
+async def reset_a_budget(world):
+    await world.budget.create(budget_id="b", hard={"tokens": 100})
+    await world.budget.report_usage(budget_id="b", usage={"tokens": 10})
+    return "budget.reset", None, {"budget_id": "b"}
+
+
+async def pass_a_soft_limit(world):
+    name = f"b{world.now_ms}"
+    await world.budget.create(budget_id=name, soft={"tokens": 5})
+    lease = await world.leased(policy=policy(budget_ids=(name,), retention_ms=1_000))
+    return "budget.spend", lease, {"usage": {"tokens": 10}}
+
+
 SCENES = (
     create_a_large_workflow,
     cancel_a_workflow,
@@ -113,16 +171,28 @@ SCENES = (
 
 @pytest.mark.parametrize("scene", SCENES)
 async def test_a_change_is_answered_although_its_runs_are_gone(world: World, scene) -> None:
-    for at in count(1):
-        name, subject, fields = await scene(world)
-        process = Stalled(world, at)
-        if name == "execution.fail":  # as the process that has given out the lease
-            await process.decided.settling.settle_below([subject.execution_id])
-        concept, _, verb = name.partition(".")
-        await getattr(getattr(process, concept), verb)(command(name, subject, **fields))
+    for commits in count(1):
+        process = Stalled(world, commits)
+        await process.call(*await scene(world))
         await finish(world)
         await world.advance(limits.FLOW_WRITTEN_WITHIN_MS)  # an undoing is kept that much longer
         assert await world.listed() == []
-        if process.writes_left > 0:
+        if process.commits_left > 0:
             break
-    assert at > 1, "it has stood still once"
+    assert commits > 1, "it has stood still once"
+
+
+@pytest.mark.parametrize(
+    "scene", [*SCENES, cancel_many, publish_schedules, reset_a_budget, pass_a_soft_limit]
+)
+async def test_trouble_after_a_change_is_an_unknown_outcome(world: World, scene) -> None:
+    """`Unavailable` and `ResourceExhausted` say that nothing was changed."""
+    for error in (Unavailable, ResourceExhausted):
+        for commits in count(1):
+            process = CutOff(world, commits, error)
+            with suppress(OutcomeUnknown):
+                await process.call(*await scene(world))
+            await finish(world)
+            if process.commits_left > 0:
+                break
+        assert commits > 1, "it was cut off once"

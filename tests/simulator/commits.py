@@ -1,0 +1,44 @@
+"""The check that a call does not change its run and then answer that it has changed nothing."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from contextvars import ContextVar
+from typing import Any
+
+from flowfabric.contract.errors import FlowFabricError
+from tests.simulator.history import History
+
+UNCHANGED = ("unavailable", "resource_exhausted", "execution_not_found", "flow_not_found")
+"""Answers that deny any change. Others may follow the recording of something overdue."""
+
+_WRITTEN: ContextVar[set[str] | None] = ContextVar("written", default=None)
+
+
+class WatchedLedger:
+    """Notes the runs that the call under way has changed."""
+
+    def __init__(self, ledger: Any) -> None:
+        self._ledger = ledger
+
+    async def settle(self, asked: Any) -> Any:
+        decision = await self._ledger.settle(asked)
+        if decision.record is not None and (written := _WRITTEN.get()) is not None:
+            written.add(asked.execution_id)
+        return decision
+
+
+@contextlib.contextmanager
+def watching(name: str, command: Any) -> Iterator[None]:
+    """Check the call that is carried out inside."""
+    run = getattr(command, "execution_id", None) or getattr(command, "flow_id", None)
+    token = _WRITTEN.set(written := set())
+    try:
+        yield
+    except FlowFabricError as error:
+        if run in written and error.code in UNCHANGED:
+            History.current.violate("a call denies its change", f"{name}: {error}", run)
+        raise
+    finally:
+        _WRITTEN.reset(token)
