@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
+from flowfabric.backends.composed import COMPOSED
 from flowfabric.cli.feed import about
 from flowfabric.contract.change import Change, ChangeName, ChangeSignal
+from flowfabric.contract.errors import Unavailable
 from tests.cli.running import Dev, answer, environment, flowfabric
 from tests.commands import UNKNOWN
 
@@ -28,6 +31,22 @@ def test_change_all_that_match(running: Dev) -> None:
     assert [each["priority"] for each in listed["executions"]] == [7, 7, 7]
     assert answer("replay", "--state", "cancelled", "--lane", "many", cwd=folder)["changed"] == 3
     answer("cancel", "--lane", "many", cwd=folder)
+
+
+def test_trouble_midway_names_the_changed_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = ("--store", f"sqlite:///{tmp_path}/store.db")
+    for _ in range(3):
+        answer("submit", "nobody", *store, cwd=tmp_path)
+    change_many = COMPOSED["execution.change_many"]
+
+    async def first_page_only(decided, command):
+        if command.cursor is not None:
+            raise Unavailable("the store is away")
+        return await change_many(decided, replace(command, limit=2))
+
+    monkeypatch.setitem(COMPOSED, "execution.change_many", first_page_only)
+    ran = flowfabric("cancel", "--task", "nobody", *store, cwd=tmp_path)
+    assert "2 runs were changed, then: the store is away (outcome_unknown)" in ran.stderr
 
 
 @pytest.mark.parametrize("command", [("cancel",), ("rerun",), ("priority", "7")])

@@ -107,6 +107,18 @@ async def test_what_is_leased_while_stopping_is_answered(tmp_path: Path) -> None
         await backend.close()
 
 
+async def test_a_cancel_that_waits_is_not_denied(site: Site) -> None:
+    """`unavailable` would say that nothing was changed."""
+    members = [{"name": "a", "kind": "k"}]
+    flow = (await site.post("/v1/flows", {"flow_kind": "f", "members": members})).json["flow_id"]
+    await site.post("/v1/workers/w/claim", {"worker_instance": "w-1", "lanes": ["default"]})
+    body = {"cancellation_policy": "cancel_pending", "wait_ms": 30_000}
+    cancel = asyncio.create_task(site.post(f"/v1/flows/{quote(flow, safe='')}/cancel", body))
+    await until(lambda: site.application.load.waits == 1)
+    site.application.drain()
+    assert (await asyncio.wait_for(cancel, PATIENCE_S)).code == "outcome_unknown"
+
+
 async def test_no_wait_begins_when_stopping(site: Site) -> None:
     """A server that is stopping lets no wait begin."""
     site.application.drain()

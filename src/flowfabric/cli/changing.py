@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
+from contextlib import nullcontext
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -22,9 +23,11 @@ from flowfabric.contract.execution import (
     ExecutionDescribe,
     ExecutionList,
     ExecutionReadInfo,
+    ExecutionsChanged,
 )
 from flowfabric.contract.ids import execution_uuid
 from flowfabric.contract.paging import pages
+from flowfabric.contract.transient import after_change
 
 Ids = Annotated[list[str] | None, argument("[ID]...", "May be shortened.")]
 States = Annotated[list[str] | None, option("--state STATE", "All in this state; may be repeated.")]
@@ -233,7 +236,12 @@ async def _change_all(session: Session, command: ExecutionChangeMany) -> tuple[i
     client = await session.client()
     changed = 0
     refused: Counter[str] = Counter()
-    async for page in pages(client.stores.execution.change_many, command):
+
+    async def change_page(command: ExecutionChangeMany) -> ExecutionsChanged:
+        with after_change(f"{changed:,} runs were changed") if changed else nullcontext():
+            return await client.stores.execution.change_many(command)
+
+    async for page in pages(change_page, command):
         changed += page.changed
         refused.update(page.refused)
         if page.next_cursor is not None and not session.as_json:
