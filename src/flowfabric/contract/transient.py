@@ -31,5 +31,7 @@ def after_change(change: str) -> Generator[None]:
     """Turn a transient error into an unknown outcome: as it is, it says that the operation has changed nothing."""
     try:
         yield
+    except OutcomeUnknown:
+        raise
     except TRANSIENT as error:
         raise OutcomeUnknown(f"{change}, then: {error.message}", **error.details) from error
