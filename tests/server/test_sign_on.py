@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import socket
+import ssl
+import threading
 from collections.abc import AsyncGenerator
 from pathlib import Path
 from time import time
@@ -115,6 +117,20 @@ async def test_people_do_what_their_first_group_may(anna: Browser) -> None:
         ("anna@example.org", "lane.set_state"),
         ("anna@example.org", "login"),
     ]
+
+
+async def test_logins_read_the_trusted_certificates_once(
+    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A system's list takes tens of milliseconds, which the event loop must not spend for each request."""
+    threads = []
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "trusted.pem"))
+    monkeypatch.setattr(
+        ssl.SSLContext, "load_verify_locations", lambda *_, **__: threads.append(threading.current_thread())
+    )
+    for _ in range(2):
+        assert (await Browser(site).log_in()).status == 303
+    assert [each is threading.current_thread() for each in threads] == [False]
 
 
 async def test_a_single_person_is_let_in(start: Start, identity: Provider) -> None:

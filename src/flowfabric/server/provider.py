@@ -171,12 +171,14 @@ class Provider:
     async def _discover(self) -> Any:
         setting = self._setting
         address = f"{setting.issuer.rstrip('/')}/.well-known/openid-configuration"
+        # Else each request reads the trusted certificates anew, and stops the event loop for that long.
+        trusted = await asyncio.to_thread(httpx2.create_ssl_context)
         client: Any = _Client(
             None,  # pyright: ignore[reportArgumentType] -- a framework would only store tokens
             client_id=setting.client_id,
             client_secret=setting.client_secret,
             server_metadata_url=address,
-            client_kwargs={"code_challenge_method": "S256", "timeout": TIMEOUT_S},
+            client_kwargs={"code_challenge_method": "S256", "timeout": TIMEOUT_S, "verify": trusted},
         )
         known = await client.load_server_metadata()
         issuer = str(known.get("issuer"))

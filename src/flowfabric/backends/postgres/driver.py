@@ -5,6 +5,7 @@ Nothing else of the engine is here. What must stay true: only this module, `pool
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, Protocol, overload
@@ -170,6 +171,6 @@ async def open_connection(
             target_session_attrs=target,
             server_settings=settings,
             connection_class=_Connection,
-            # Where the system keeps its authorities the driver does not know.
-            ssl=ssl.create_default_context() if trusts_system else None,
+            # The driver does not know the system's authorities. Reading them would stop the event loop.
+            ssl=await asyncio.to_thread(ssl.create_default_context) if trusts_system else None,
         )
