@@ -34,7 +34,8 @@ def _meetings(events: list[Event]) -> list[Event]:
             plan = [{"do": "except", "name": "except", "items": [failing]}]
             found.append(run | {"kind": "retried", "plan": plan})
         elif each.get("id") == "r3" and '"collect"' in json.dumps(each):
-            retried = {"name": "step1", "seconds": 2, "failures": 1, "retries": 3, "backoff": 1}
+            # A crash of its worker uses up a failure.
+            retried = {"name": "step1", "seconds": 2, "failures": 2, "retries": 3, "backoff": 1}
             items = [failing, failing | retried, {"do": "step", "name": "step2", "seconds": 8}]
             plan = [{"do": "collect", "name": "collect", "items": items, "raises": 1}]
             found.append(run | {"kind": "retried", "plan": plan})
