@@ -221,7 +221,8 @@ class Clients:
         client = self.of["default"]
         # The id is of a key, so a workflow is kept until late copies of its create have come.
         of_key = uuid.uuid5(uuid.uuid4(), event["id"])
-        run = mint_execution_id((await persist(client.stores.capabilities)).partitions, value=of_key)
+        partitions = (await persist(client.stores.capabilities)).partitions
+        run = mint_execution_id(partitions, idempotency_key=event["id"], value=of_key)
         store = client.stores.flow if len(event["scripts"]) > 1 else client.stores.execution
         is_created = await persist(partial(store.create, scripted.command_of(event, run)))
         self._runs[event["id"]].set_result(is_created and (client, client.run(run)))

@@ -39,6 +39,10 @@ def watching(name: str, command: Any) -> Iterator[None]:
     except FlowFabricError as error:
         if run in written and error.code in UNCHANGED:
             History.current.violate("a call denies its change", f"{name}: {error}", run)
+        if (
+            name.endswith(".create") and error.code == "invalid_input"
+        ):  # else its runs would be missed silently
+            History.current.violate("a create of the scenario is malformed", error)
         raise
     finally:
         _WRITTEN.reset(token)
