@@ -1,4 +1,4 @@
-"""The check that a call does not change its run and then answer that it has changed nothing."""
+"""Checks of single calls: none changes its run and then denies that, and no create is malformed."""
 
 from __future__ import annotations
 
@@ -39,9 +39,8 @@ def watching(name: str, command: Any) -> Iterator[None]:
     except FlowFabricError as error:
         if run in written and error.code in UNCHANGED:
             History.current.violate("a call denies its change", f"{name}: {error}", run)
-        if (
-            name.endswith(".create") and error.code == "invalid_input"
-        ):  # else its runs would be missed silently
+        # Clients ignore refusals, so the scenario would silently lack these runs.
+        if name.endswith(".create") and error.code == "invalid_input":
             History.current.violate("a create of the scenario is malformed", error)
         raise
     finally:
