@@ -268,3 +268,9 @@ def test_names_and_words_that_cannot_work_are_refused(says: str) -> None:
     with pytest.raises(Misuse) as refused:
         WRONG[says]()
     assert says in refused.value.message
+
+
+def test_a_worker_refuses_a_wrong_policy_in_its_environment(monkeypatch) -> None:
+    monkeypatch.setenv("FLOWFABRIC_ON_CHANGED_STEPS", "maybe")
+    with pytest.raises(Misuse, match='FLOWFABRIC_ON_CHANGED_STEPS is "ask" or "run"'):
+        Worker(None, version("pay"))

@@ -13,6 +13,7 @@ from flowfabric.contract.errors import Misuse
 
 if TYPE_CHECKING:
     from flowfabric.contract.backend import Stores
+    from flowfabric.contract.payloads import Payload
     from flowfabric.payloads.codec import PayloadCodec
     from flowfabric.payloads.large import LargeValues
     from flowfabric.payloads.storage import Storage
@@ -96,13 +97,16 @@ def large_values() -> LargeValues:
     return codec.large
 
 
-def payload_bytes_max() -> int:
-    """Return how large inputs, results and results of steps may be that this process writes."""
-    return _bytes_max(limits.PAYLOAD_BYTES_MAX, limits.LARGE_BYTES_MAX)
+def exceeded_limit(payload: Payload) -> int | None:
+    """Return the size limit of this process, if a result of a task or step is above it."""
+    if len(payload.data) <= limits.PAYLOAD_BYTES_MAX // 2:  # below every limit, and the environment is slow
+        return None
+    bytes_max = _bytes_max(limits.PAYLOAD_BYTES_MAX, limits.LARGE_BYTES_MAX)
+    return bytes_max if len(payload.data) > bytes_max else None
 
 
 def remedy_for_size() -> str:
-    """Return the advice for a result that is larger than `payload_bytes_max`."""
+    """Return the advice for a result that is too large."""
     if os.environ.get(PLACE, "").strip():
         return "return a flowfabric.File"
     return f"set {PLACE}, or store it elsewhere and return where"

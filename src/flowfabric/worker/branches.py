@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
-from typing import Any, Final
+from collections.abc import Coroutine, Iterable, Mapping
+from contextvars import ContextVar
+from typing import Any, Final, TypeVar
 
 from flowfabric.deadlines import drop_error
 
+Value = TypeVar("Value")
 Task = asyncio.Task[Any]
 Branches = Mapping[Task, Task | None]
 """Each task with the one that created it."""
@@ -16,6 +18,17 @@ ROUNDS_BEFORE_PAUSE: Final = 20
 """Rounds of the event loop in which a handler acts on its last event, before a pause stops it."""
 CLEANUP_WAITS_S: Final = 60.0
 """How long a cleanup in a pause may go on after one of its branches was refused a step or wait."""
+INTERCEPTED: Final = ContextVar[Any]("flowfabric_intercepted", default=None)
+"""The attempt that gets the tasks and timers which are created here."""
+
+
+def start_aside(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Value]) -> asyncio.Task[Value]:
+    """Start a task of the worker for a handler. It is no branch, and neither are the tasks that it creates."""
+    former = INTERCEPTED.set(None)
+    try:
+        return loop.create_task(work)
+    finally:
+        INTERCEPTED.reset(former)
 
 
 def with_creators(branches: Branches | None, tasks: Iterable[Task | None]) -> list[Task]:

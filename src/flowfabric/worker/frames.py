@@ -20,6 +20,7 @@ from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.states import FrameMode
 from flowfabric.contract.stream import FrameInput, StreamAppend
 from flowfabric.payloads.settings import frame_bytes_max
+from flowfabric.worker.branches import start_aside
 from flowfabric.worker.in_step import is_in_step
 from flowfabric.worker.leases import HeldLease
 
@@ -148,7 +149,7 @@ class FrameWriter:
             self._timer.cancel()
             self._timer = None
         if self._sender is None and not self._closed:
-            self._sender = asyncio.get_running_loop().create_task(self._send_all())
+            self._sender = start_aside(asyncio.get_running_loop(), self._send_all())
 
     async def _wait_acked(self, sequence: int) -> None:
         while self._acked < sequence and self._error is None:

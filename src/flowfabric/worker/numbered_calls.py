@@ -65,7 +65,7 @@ async def call_by_name(
     name, *former_names = detours.new_names(numbers)
     use, is_other, used = detours.use(plain, number), False, ""
     holders = steps.calls.holders.setdefault(plain, {})
-    holders[number] = (own := asyncio.current_task(), cancels_of(own))
+    holders[number] = (asyncio.current_task(), cancels_of(asyncio.current_task()))
     try:
         known = detours.find_call((plain, *formerly), numbers, digests, steps.calls.in_use)
         if known is not None:

@@ -95,7 +95,12 @@ async def first(
             race.tasks[label] = asyncio.create_task(race.run(label, branch))
             if entry == at_once and label == race.stored:
                 break
-        await asyncio.gather(*race.tasks.values(), return_exceptions=True)
+        try:
+            await asyncio.gather(*race.tasks.values(), return_exceptions=True)
+            assert race.winner is not None, "the last branch to end wins, or the stored one"
+            value = race.tasks[race.winner].result()
+        finally:
+            race.tasks.clear()  # their contexts refer to the race
     finally:
         for each in pending:
             if inspect.iscoroutine(each) and inspect.getcoroutinestate(each) == inspect.CORO_CREATED:
@@ -103,8 +108,6 @@ async def first(
                 each.close()
             elif isinstance(each, asyncio.Future):
                 each.cancel()
-    assert race.winner is not None, "the last branch to end wins, or the stored one"
-    value = race.tasks[race.winner].result()
     if race.stored is None and race.begun < len(branches):
         entry = at_once
     if await steps.begin(entry) is None:

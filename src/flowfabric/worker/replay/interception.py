@@ -10,12 +10,12 @@ import asyncio
 import sys
 import traceback
 from collections.abc import Awaitable, Callable
-from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from flowfabric.worker.attempt import HANDLED, Attempt, handled_error
+from flowfabric.worker.branches import INTERCEPTED
 from flowfabric.worker.held_calls import note_branch
 from flowfabric.worker.in_step import is_in_step
 from flowfabric.worker.replay.timers import site_of
@@ -23,8 +23,6 @@ from flowfabric.worker.steps import steps_of
 
 Value = TypeVar("Value")
 Schedule = Callable[..., asyncio.TimerHandle]
-
-_ATTEMPT: Final[ContextVar[Attempt | None]] = ContextVar("flowfabric_timers", default=None)
 
 
 async def with_timers(run: Attempt, handler: Awaitable[Value]) -> Value:
@@ -35,13 +33,13 @@ async def with_timers(run: Attempt, handler: Awaitable[Value]) -> Value:
             setattr(loop, name, partial(_set_timer, loop, getattr(loop, name)))
         setattr(loop, "create_task", partial(_create_task, loop, loop.create_task))  # noqa: B010 -- a method
         setattr(loop, "flowfabric_timers", True)  # noqa: B010 -- no attribute of its type
-    _ATTEMPT.set(run)
+    INTERCEPTED.set(run)
     return await handler
 
 
 def _calling_attempt(loop: asyncio.AbstractEventLoop) -> Attempt | None:
     """Return the attempt whose handler calls this loop. A thread inherits the variable, and may run another loop."""
-    run = _ATTEMPT.get()
+    run: Attempt | None = INTERCEPTED.get()
     return None if run is None or run.loop is not loop or run.ended or is_in_step() else run
 
 

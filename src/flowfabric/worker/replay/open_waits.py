@@ -21,7 +21,7 @@ from flowfabric.contract.relations import called_by
 from flowfabric.contract.states import TerminalOutcome
 from flowfabric.contract.suspension import Suspend, SuspensionReason, TimeoutBehavior
 from flowfabric.deadlines import cancels_of
-from flowfabric.worker.branches import ROUNDS_BEFORE_PAUSE, stop, with_creators
+from flowfabric.worker.branches import ROUNDS_BEFORE_PAUSE, start_aside, stop, with_creators
 from flowfabric.worker.errors import HandlerError, PauseRequested
 from flowfabric.worker.replay.outside_steps import warn_if_cut_off
 
@@ -93,13 +93,18 @@ class OpenWaits:
             self._idle.set_result(None)
             self._idle = None
         if self._open and self._considering is None and not self._is_closed:
-            self._considering = asyncio.get_running_loop().create_task(self._consider())
+            self._considering = start_aside(self._run.loop, self._consider())
 
     async def until_idle(self) -> None:
         """Return when nothing runs, or when its time is over: a step may wait for the current branch."""
         if self._steps.running:
             self._idle = self._idle or self._run.loop.create_future()
             await asyncio.wait((self._idle,), timeout=limits.STEPS_FINISH_WITHIN_MS / 1_000)
+
+    @property
+    def is_working(self) -> bool:
+        """Whether a wait is open or being considered."""
+        return bool(self._open) or (self._considering is not None and not self._considering.done())
 
     def close(self) -> None:
         """Wait no more: the handler has ended."""

@@ -21,6 +21,7 @@ from weakref import WeakSet
 from flowfabric.contract.relations import called_by
 from flowfabric.contract.step import StepDone, StepInfo
 from flowfabric.deadlines import cancels_of
+from flowfabric.worker.branches import start_aside
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.replay.timers import Site, Timer, TimerId, entry_of, timers_in
 from flowfabric.worker.step_records import is_budget_question, is_given_up
@@ -362,6 +363,11 @@ class Sequencer:
         run = self._run
         return self._is_closed or run.ended or run.why_cancelled is not None or run.is_leaving
 
+    @property
+    def is_working(self) -> bool:
+        """Whether it gives turns, or may still have to."""
+        return self._pump is not None or bool(self._busy)
+
     def close(self) -> None:
         """Replay nothing more: the handler has ended. Steps that still run are stored, and timers just fire."""
         self._is_closed = True
@@ -413,7 +419,7 @@ class Sequencer:
         if self._woken is not None and not self._woken.done():
             self._woken.set_result(None)
         if self._pump is None and self._has_work:
-            self._pump = self._run.loop.create_task(self._give_turns())
+            self._pump = start_aside(self._run.loop, self._give_turns())
 
     async def _give_turns(self) -> None:
         try:

@@ -1,0 +1,229 @@
+"""The values of an ended attempt are freed at once: the garbage collector may not come for hundreds of runs."""
+
+import asyncio
+import gc
+import weakref
+from contextlib import suppress
+
+import pytest
+
+from flowfabric import App, Context, PermanentError, StepFailed, SyncContext
+from flowfabric.contract.errors import Misuse
+from flowfabric.contract.execution import ExecutionCancel
+from flowfabric.worker import Worker
+from flowfabric.worker.attempt import CURRENT
+from tests.worker.rig import until
+
+app = App("freed_attempts")
+watched, leftovers = [], []
+
+
+class Large:
+    """Stands for a table or a model in a variable of the task."""
+
+
+def watch():
+    """Watch the current attempt, its lease and a new variable."""
+    large, attempt = Large(), CURRENT.get()
+    watched.extend(map(weakref.ref, (large, attempt, attempt.held)))
+    return large
+
+
+@pytest.fixture(autouse=True)
+def no_collector():
+    watched.clear()
+    leftovers.clear()
+    gc.disable()
+    yield
+    gc.enable()
+
+
+async def pay(large=None) -> int:
+    return 1
+
+
+async def refuse(large=None) -> int:
+    raise PermanentError("refused")
+
+
+@app.task
+async def child() -> int:
+    return 1
+
+
+async def returns(ctx, large):
+    pass
+
+
+async def raises(ctx, large):
+    await refuse(large)
+
+
+async def does_steps(ctx, large):
+    await ctx.step("async", pay, large)
+    await ctx.step("plain", id, large)
+
+
+async def gathers_steps(ctx, large):
+    await asyncio.gather(ctx.step("a", pay, large), ctx.step("b", pay, large))
+
+
+async def fails_in_a_step(ctx, large):
+    await ctx.step("pay", refuse, large)
+
+
+async def catches_a_failure(ctx, large):
+    with suppress(StepFailed):
+        await ctx.step("pay", refuse, large)
+    await ctx.step("other", pay)
+
+
+async def retries_a_step(ctx, large):
+    async def flaky(large):
+        raise ConnectionError
+
+    await ctx.using(retries=1, backoff="1ms").step("pay", flaky, large)
+
+
+async def writes(ctx, large):
+    await ctx.stream("word")
+    await ctx.progress(50)
+    ctx.log.info("line")
+
+
+async def sleeps(ctx, large):
+    await ctx.sleep("nap", "100ms")
+
+
+async def delays(ctx, large):
+    if not ctx.is_resumed:
+        await ctx.delay("1ms")
+
+
+async def calls(ctx, large):
+    await ctx.call(child)
+
+
+async def gathers_calls(ctx, large):
+    await asyncio.gather(ctx.call(child), ctx.call(child))
+
+
+async def maps(ctx, large):
+    await ctx.map(child, [{}, {}])
+
+
+async def races(ctx, large):
+    await ctx.first("race", paid=ctx.step("pay", pay, large), never=ctx.wait_for_signal("never"))
+
+
+async def waits_in_a_race(ctx, large):
+    await ctx.first("race", late="100ms", never=ctx.wait_for_signal("never"))
+
+
+async def reads_an_inbox(ctx, large):
+    with suppress(TimeoutError):
+        await ctx.inbox("mail").get(timeout="100ms")
+
+
+async def is_undone(ctx, large):
+    await ctx.step("pay", pay)
+    await ctx.undo("pay", pay)
+    await refuse()
+
+
+BODIES = {
+    each.__name__: each
+    for each in (
+        *(returns, raises, does_steps, gathers_steps, fails_in_a_step, catches_a_failure, retries_a_step),
+        *(
+            writes,
+            sleeps,
+            delays,
+            calls,
+            gathers_calls,
+            maps,
+            races,
+            waits_in_a_race,
+            reads_an_inbox,
+            is_undone,
+        ),
+    )
+}
+
+
+@app.task(timeout="1m")
+async def does(ctx: Context, body: str) -> None:
+    large = watch()
+    await BODIES[body](ctx, large)
+
+
+@app.task
+def plain(ctx: SyncContext, ending: str) -> None:
+    large = watch()
+    ctx.step("pay", id, large)
+    if ending == "sleeps":
+        ctx.sleep("nap", "100ms")
+    if ending == "raises":
+        raise PermanentError("refused")
+
+
+async def until_freed() -> None:
+    assert watched
+    await until(lambda: not any(each() for each in watched))
+
+
+@pytest.mark.parametrize("body", BODIES)
+async def test_an_async_task_leaves_no_cycle(rig, body) -> None:
+    async with Worker(rig.stores, app):
+        await rig.run(does, body=body)
+        await until_freed()
+
+
+@pytest.mark.parametrize("ending", ["returns", "sleeps", "raises"])
+async def test_a_plain_function_leaves_no_cycle(rig, ending) -> None:
+    async with Worker(rig.stores, app):
+        await rig.run(plain, ending=ending)
+        await until_freed()
+
+
+@app.task
+async def hangs(ctx: Context) -> None:
+    large = watch()
+    await ctx.step("hang", asyncio.sleep, 3_600, large)
+
+
+async def test_a_cancelled_attempt_keeps_no_values_while_timers_refer_to_it(rig) -> None:
+    async with Worker(rig.stores, app):
+        run = await rig.submit(hangs)
+        await until(lambda: bool(watched))
+        large, attempt = watched[0], watched[1]()
+        assert attempt.lease.input.data
+        await rig.stores.execution.cancel(ExecutionCancel(execution_id=run))
+        await until(lambda: large() is None and attempt.steps is None and not attempt.lease.input.data)
+
+
+@app.task
+async def leaves_its_context(ctx: Context) -> None:
+    await ctx.step("pay", pay)
+    leftovers.extend((ctx, ctx.inbox("mail"), await ctx.callback("answer"), ctx.using(retries=1)))
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda ctx, inbox, callback, tries: ctx.step("late", pay),
+        lambda ctx, inbox, callback, tries: ctx.stream("late"),
+        lambda ctx, inbox, callback, tries: ctx.call(child),
+        lambda ctx, inbox, callback, tries: inbox.get(),
+        lambda ctx, inbox, callback, tries: inbox.get(timeout="1s"),
+        lambda ctx, inbox, callback, tries: callback.wait(),
+        lambda ctx, inbox, callback, tries: tries.step("late", pay),
+    ],
+)
+async def test_a_context_says_that_its_freed_attempt_has_ended(rig, use, monkeypatch) -> None:
+    monkeypatch.setenv("FF_WAITPOINT_HMAC_SECRET", "s" * 32)
+    async with Worker(rig.stores, app):
+        await rig.run(leaves_its_context)
+    assert leftovers[0]._run.steps is None
+    with pytest.raises(Misuse, match="this attempt has ended"):
+        await use(*leftovers)
