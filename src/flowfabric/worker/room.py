@@ -23,7 +23,7 @@ def may_lack_room(steps: Steps, name: str) -> bool:
     """Say whether a step needs `find_room`."""
     kept = steps.journal.kept
     is_limited = steps.run.find_room is not None or bool(RESERVATIONS.get())
-    return is_limited or kept is None or _entry_of(steps, name) in kept.steps
+    return is_limited or kept is None or (bool(kept.steps) and _entry_of(steps, name) in kept.steps)
 
 
 async def find_room(steps: Steps, name: str) -> None:

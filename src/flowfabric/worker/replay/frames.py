@@ -7,6 +7,7 @@ first one that differs, all are written. Frames of steps are not counted, as ste
 from __future__ import annotations
 
 import hashlib
+from functools import lru_cache
 from typing import Final
 
 import msgspec
@@ -36,6 +37,12 @@ class _Entry(msgspec.Struct, frozen=True, array_like=True):
 _ENTRY: Final = msgspec.json.Decoder(_Entry)
 
 
+@lru_cache(maxsize=256, typed=True)
+def _hasher_of(content_type: str, *more: str | None) -> hashlib.blake2b:
+    kind = repr((content_type, more)).encode("utf-8", "surrogatepass")
+    return hashlib.blake2b(key=hashlib.sha256(kind).digest(), digest_size=DIGEST_BYTES)
+
+
 class WrittenFrames:
     """The frames of one attempt, as one run of its handler writes them."""
 
@@ -51,14 +58,14 @@ class WrittenFrames:
         """Say whether a frame was written before; else note that it is now."""
         if is_in_step():
             return False
-        known = await self._read()
-        kind = repr((payload.content_type, more)).encode("utf-8", "surrogatepass")
-        data = comparable(payload)
-        digest = hashlib.blake2b(data, key=hashlib.sha256(kind).digest(), digest_size=DIGEST_BYTES)
-        found = known[self._at : self._at + 1] == [digest.hexdigest()]
+        known = self._known or await self._read()
+        hasher = _hasher_of(payload.content_type, *more).copy()
+        hasher.update(comparable(payload))
+        digest = [hasher.hexdigest()]
+        found = known[self._at : self._at + 1] == digest
         if not found:
             self._differs_at = self._at if self._differs_at is None else self._differs_at
-            known[self._at :] = [digest.hexdigest()]
+            known[self._at :] = digest
         self._at += 1
         return found
 
