@@ -11,8 +11,11 @@ import pytest
 
 import flowfabric
 from flowfabric import App, Context, File
-from flowfabric.contract.errors import Corrupt, IdempotencyConflict, Unavailable
+from flowfabric.contract.errors import Corrupt, IdempotencyConflict, OutcomeUnknown, Unavailable
 from flowfabric.contract.execution import ExecutionReadContext, ExecutionReadResult, ResultCompleted
+from flowfabric.contract.flow import FlowCall, FlowMember
+from flowfabric.contract.lease import LeaseClaim
+from flowfabric.contract.payloads import Payload
 from flowfabric.contract.step import StepList
 from tests.payloads.conftest import S3, at_s3, working
 
@@ -225,6 +228,30 @@ async def test_a_folder_that_is_not_mounted_is_named(folder: Path, tmp_path: Pat
         assert not folder.exists()
         folder.mkdir()
         assert await (await ff.submit("measured", film="x" * SIZE)).input() == {"film": "x" * SIZE}
+
+
+@pytest.mark.parametrize("outlives", [False, True])
+async def test_a_call_has_an_unknown_outcome_if_the_folder_goes_after_it(folder, tmp_path, outlives) -> None:
+    async with flowfabric.connect(f"sqlite:///{tmp_path / 'store.db'}") as ff:
+        stores, away = ff.stores, tmp_path / "away"
+        await ff.submit("caller")
+        claim = LeaseClaim(worker_id="w", worker_instance="w-1", lanes=("default",))
+        (lease,) = (await stores.lease.claim(claim)).leases
+
+        async def call_and_unmount(command):
+            called = await stores.inner.flow.call(command)
+            folder.rename(away)
+            return called
+
+        member = FlowMember(name="c", kind="measured", input=Payload(b'{"film":"%s"}' % (b"x" * SIZE)))
+        call = FlowCall(
+            execution_id=lease.execution_id, fence=lease.fence, name="c", members=(member,), outlives=outlives
+        )
+        with pytest.raises(OutcomeUnknown, match="the call has begun"):
+            await stores.carry_out(call_and_unmount, call)
+        away.rename(folder)
+        child = ff.run((await stores.flow.call(call)).child_id)
+        assert await child.input() == {"film": "x" * SIZE}
 
 
 async def test_a_bucket_that_is_away_is_named_and_waited_for(

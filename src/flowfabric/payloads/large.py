@@ -12,8 +12,7 @@ import hashlib
 import io
 import time
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterable, AsyncIterator
 from typing import Final
 
 from msgspec import Raw
@@ -89,13 +88,13 @@ class LargeValues:
         """Keep the values of `carrier` as long as a run of its schedule is there."""
         await self._mark(f"{folder_of(carrier)}/{OF_SCHEDULE}", f"{namespace} {name}".encode())
 
-    @asynccontextmanager
-    async def submitting(self, owner: ExecutionId, key: str, task: str) -> AsyncGenerator[None]:
-        """Keep the values of `owner` for a run that it submits in this block, also if the block is cut off."""
-        path = f"{folder_of(owner)}/{SUBMIT}{hashlib.sha256(key.encode(errors='replace')).hexdigest()[:32]}"
-        await self._mark(path, task.encode())
-        yield
-        await self._mark(path + CONFIRMED, b"1")
+    async def begin_submit(self, owner: ExecutionId, key: str, task: str) -> None:
+        """Keep the values of `owner` for a run that it is about to submit, also if the submit is cut off."""
+        await self._mark(_submit_path(owner, key), task.encode())
+
+    async def confirm_submit(self, owner: ExecutionId, key: str) -> None:
+        """Note that the submitted run keeps these values by its own id now."""
+        await self._mark(_submit_path(owner, key) + CONFIRMED, b"1")
 
     async def _mark(self, path: str, content: bytes) -> None:
         if not self._is_written(path):
@@ -167,3 +166,7 @@ async def _read_and_verify(path: str, expected: str) -> AsyncIterator[bytes]:
         yield piece
     if digest.hexdigest() != expected:
         raise Misuse(f"{path} was written to while it was sent: send it again when it is complete")
+
+
+def _submit_path(owner: ExecutionId, key: str) -> str:
+    return f"{folder_of(owner)}/{SUBMIT}{hashlib.sha256(key.encode(errors='replace')).hexdigest()[:32]}"

@@ -6,7 +6,7 @@ This is the one place that knows which commands and replies carry whose payloads
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextlib import aclosing, nullcontext
+from contextlib import aclosing
 from itertools import islice
 from typing import Any, Final, TypeVar, cast
 from uuid import UUID, uuid5
@@ -63,7 +63,7 @@ from flowfabric.contract.signal import (
 from flowfabric.contract.states import FrameMode
 from flowfabric.contract.step import BEGUN_ANEW, Journal, StepsRestart, StepsStore
 from flowfabric.contract.stream import Frame, FrameInput, FramePage, StreamAppend
-from flowfabric.contract.transient import TRANSIENT, suppress_refusal
+from flowfabric.contract.transient import TRANSIENT, after_change, suppress_refusal
 from flowfabric.payloads import sealing
 from flowfabric.payloads.codec import PayloadCodec, together
 from flowfabric.payloads.keys import Keys
@@ -255,12 +255,16 @@ class CodecStores:
         if large is None or not any(self.codec.may_go_outside(each.input) for each in members):
             return await carry(encoded)
         key, kind = f"{command.fence and command.fence.lease_epoch} {command.name}", members[0].kind
-        async with large.submitting(caller, key, kind) if command.outlives else nullcontext():
-            called: FlowCalled = await carry(encoded)
+        if command.outlives:
+            await large.begin_submit(caller, key, kind)
+        called: FlowCalled = await carry(encoded)
+        with after_change("the call has begun"):
             if len(members) > 1 or any(each.is_flow for each in members):
                 await self._keep_for_members(members, called.child_id, caller)
             else:
                 await large.keep_also_for(called.child_id, caller)
+            if command.outlives:
+                await large.confirm_submit(caller, key)
         return called
 
     async def _keep_for_members(
