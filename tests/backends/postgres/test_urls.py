@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import shutil
+import ssl
+import threading
 from pathlib import Path
 from urllib.parse import quote, urlsplit
 
@@ -138,6 +140,21 @@ async def test_a_server_that_speaks_tls(
         store = await backends.connect(url)
         await store.ping()
         await store.close()
+
+
+async def test_the_system_s_certificates_are_read_outside_of_the_event_loop(node, certificates, monkeypatch):
+    threads, load = [], ssl.SSLContext.load_default_certs
+
+    def load_and_note(*args):
+        threads.append(threading.current_thread())
+        load(*args)
+
+    monkeypatch.setenv("SSL_CERT_FILE", str(certificates / "ca.pem"))
+    monkeypatch.setattr(ssl.SSLContext, "load_default_certs", load_and_note)
+    async with terminated(node.port, certificates) as port:
+        url = f"{node.url.replace(f':{node.port}/', f':{port}/')}?sslrootcert=system"
+        await (await open_connection(opening.parse(url).where)).close()
+    assert threads and threading.current_thread() not in threads
 
 
 async def test_settings_in_the_url(node: Node) -> None:

@@ -7,11 +7,15 @@ from itertools import count
 
 import pytest
 
+from flowfabric.backends.composed.worker import register
 from flowfabric.contract import limits
 from flowfabric.contract.errors import OutcomeUnknown, ResourceExhausted, Unavailable
 from flowfabric.contract.lease import Lease
+from flowfabric.contract.limit import KindQuota
+from flowfabric.contract.policies import KindDefaults
 from flowfabric.contract.schedule import TaskSchedule
 from flowfabric.contract.states import FailureClass
+from flowfabric.contract.worker import WorkerRegister
 from tests.conformance.flow.building import flow_id, ids_of, member, run
 from tests.conformance.quota.killing import Process
 from tests.conformance.world import World, command, policy
@@ -196,3 +200,11 @@ async def test_trouble_after_a_change_is_an_unknown_outcome(world: World, scene)
             if process.commits_left > 0:
                 break
         assert commits > 1, "it was cut off once"
+
+
+async def test_trouble_after_a_registration_is_an_unknown_outcome(world: World) -> None:
+    process = CutOff(world, 0, Unavailable)
+    defaults = (KindDefaults(kind="k", policy=policy(quota=KindQuota(max_running=1))),)
+    fields = {"worker_id": "w", "worker_instance": "w-1", "lanes": ("default",), "defaults": defaults}
+    with pytest.raises(OutcomeUnknown, match="the worker is registered"):
+        await register(process.decided, world.backend.worker.register, WorkerRegister(**fields))
