@@ -289,6 +289,7 @@ async def test_misuse_raises_where_it_happens(backend: Backend, rig: Rig, how: s
         ended = await rig.run(misuses, how=how)
     assert isinstance(ended, ResultFailed)
     assert part in ended.message
+    assert (ended.failure_class is FailureClass.PERMANENT) is (how != "large"), "a retry may write less"
 
 
 async def test_a_context_is_good_for_one_run(backend: Backend, rig: Rig) -> None:

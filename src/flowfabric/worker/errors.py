@@ -13,7 +13,13 @@ from pathlib import PurePath
 from typing import ClassVar, Final, cast
 
 from flowfabric.contract import limits
-from flowfabric.contract.errors import FlowFabricError, InvalidInput, Misuse, PayloadTooLarge
+from flowfabric.contract.errors import (
+    FlowFabricError,
+    InvalidFrameType,
+    InvalidInput,
+    Misuse,
+    PayloadTooLarge,
+)
 from flowfabric.contract.execution import ExecutionFail
 from flowfabric.contract.lease import Lease
 from flowfabric.contract.states import FailureClass
@@ -188,7 +194,7 @@ def _failure_of(lease: Lease, error: BaseException) -> ExecutionFail:
     deliberate = _find_deliberate(error)
     if deliberate is not None:
         failure_class, category = FailureClass(deliberate.failure_class), clip_category(deliberate.category)
-    elif isinstance(error, Misuse | InvalidInput | PayloadTooLarge):  # another attempt is as wrong
+    elif isinstance(error, Misuse | InvalidInput | InvalidFrameType | PayloadTooLarge):  # a retry is as wrong
         failure_class, category = FailureClass.PERMANENT, error.code
     elif isinstance(error, Exception | asyncio.CancelledError):
         failure_class, category = FailureClass.TRANSIENT, HANDLER_ERROR
