@@ -205,6 +205,7 @@ async def test_a_cancelled_attempt_keeps_no_values_while_timers_refer_to_it(rig)
 @app.task
 async def leaves_its_context(ctx: Context) -> None:
     await ctx.step("pay", pay)
+    ctx.log.info("line")
     leftovers.extend((ctx, ctx.inbox("mail"), await ctx.callback("answer"), ctx.using(retries=1)))
 
 
@@ -227,3 +228,13 @@ async def test_a_context_says_that_its_freed_attempt_has_ended(rig, use, monkeyp
     assert leftovers[0]._run.steps is None
     with pytest.raises(Misuse, match="this attempt has ended"):
         await use(*leftovers)
+
+
+async def test_a_freed_attempt_takes_late_log_lines(rig, monkeypatch) -> None:
+    monkeypatch.setenv("FF_WAITPOINT_HMAC_SECRET", "s" * 32)
+    async with Worker(rig.stores, app):
+        await rig.run(leaves_its_context)
+    ctx = leftovers[0]
+    assert ctx._run.log_lines is None
+    ctx.log.warning("late line")
+    assert ctx._run.log_lines is not None
