@@ -125,7 +125,8 @@ class SharedLedger:
         """Fail the remaining callers: a store may be closed before their round has begun."""
         if self._queues.get(execution_id) is queue:
             del self._queues[execution_id]
-        _fail(queue, Unavailable(CLOSED))
+        if queue:
+            _fail(queue, Unavailable(CLOSED))
 
     async def _answer(self, callers: Sequence[_Caller]) -> None:
         """Decide a round, and answer each caller once the outcome is durable."""
