@@ -10,6 +10,7 @@ import pytest
 from flowfabric import App, Context, PermanentError, StepFailed, SyncContext
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.execution import ExecutionCancel
+from flowfabric.contract.states import PublicState
 from flowfabric.worker import Worker
 from flowfabric.worker.attempt import CURRENT
 from tests.worker.rig import until
@@ -127,7 +128,7 @@ async def reads_an_inbox(ctx, large):
 
 async def is_undone(ctx, large):
     await ctx.step("pay", pay)
-    await ctx.undo("pay", pay)
+    await ctx.undo("pay", lambda: large and None)  # only a replay of the handler has this function
     await refuse()
 
 
@@ -175,7 +176,10 @@ async def until_freed() -> None:
 @pytest.mark.parametrize("body", BODIES)
 async def test_an_async_task_leaves_no_cycle(rig, body) -> None:
     async with Worker(rig.stores, app):
-        await rig.run(does, body=body)
+        await rig.result(run := await rig.submit(does, body=body))
+        if body == "is_undone":
+            await rig.undoer(run, PublicState.COMPLETED)
+            assert len(watched) == 6
         await until_freed()
 
 
