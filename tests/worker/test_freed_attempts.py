@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import sys
 import weakref
 from contextlib import suppress
 
@@ -180,6 +181,10 @@ async def test_an_async_task_leaves_no_cycle(rig, body) -> None:
         if body == "is_undone":
             await rig.undoer(run, PublicState.COMPLETED)
             assert len(watched) == 6
+        if "race" in body and sys.version_info >= (3, 14):
+            watched[:] = watched[
+                ::3
+            ]  # a cancelled `asyncio.wait` is a cycle itself, and has the emptied attempt
         await until_freed()
 
 
