@@ -133,24 +133,10 @@ async def is_undone(ctx, large):
     await refuse()
 
 
-BODIES = {
-    each.__name__: each
-    for each in (
-        *(returns, raises, does_steps, gathers_steps, fails_in_a_step, catches_a_failure, retries_a_step),
-        *(
-            writes,
-            sleeps,
-            delays,
-            calls,
-            gathers_calls,
-            maps,
-            races,
-            waits_in_a_race,
-            reads_an_inbox,
-            is_undone,
-        ),
-    )
-}
+ENDS = (returns, raises, writes, is_undone)
+STEPS = (does_steps, gathers_steps, fails_in_a_step, catches_a_failure, retries_a_step)
+WAITS = (sleeps, delays, calls, gathers_calls, maps, races, waits_in_a_race, reads_an_inbox)
+BODIES = {each.__name__: each for each in (*ENDS, *STEPS, *WAITS)}
 
 
 @app.task(timeout="1m")
@@ -182,9 +168,8 @@ async def test_an_async_task_leaves_no_cycle(rig, body) -> None:
             await rig.undoer(run, PublicState.COMPLETED)
             assert len(watched) == 6
         if "race" in body and sys.version_info >= (3, 14):
-            watched[:] = watched[
-                ::3
-            ]  # a cancelled `asyncio.wait` is a cycle itself, and has the emptied attempt
+            # A cancelled `asyncio.wait` is a cycle itself, and has the attempt. Only the variables are freed.
+            watched[:] = watched[::3]
         await until_freed()
 
 

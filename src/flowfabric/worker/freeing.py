@@ -38,7 +38,7 @@ def free(attempt: RunningAttempt) -> None:
         each.own_task = None  # its context has the replay
     _cut(attempt)
     attempt.variables.run(_leave_handler)
-    attempt.held.on_lost = _ignore
+    attempt.held.on_lost = lambda _: None
 
 
 def _goes_on(attempt: Attempt) -> bool:
@@ -75,6 +75,3 @@ def _cut(attempt: Attempt) -> None:
 def _leave_handler() -> None:
     CURRENT.set(None)
     INTERCEPTED.set(None)
-
-
-def _ignore(_reason: str) -> None: ...

@@ -65,6 +65,7 @@ async def call_by_name(
     name, *former_names = detours.new_names(numbers)
     use, is_other, used = detours.use(plain, number), False, ""
     holders = steps.calls.holders.setdefault(plain, {})
+    # The task is in no variable: its cancel would keep this frame, and make a reference cycle.
     holders[number] = (asyncio.current_task(), cancels_of(asyncio.current_task()))
     try:
         known = detours.find_call((plain, *formerly), numbers, digests, steps.calls.in_use)
