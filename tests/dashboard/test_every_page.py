@@ -53,7 +53,7 @@ PAGES = {
     "start": ("card.charge", ["Search"]),
     "start?kind=card.charge": ("Write the input as JSON", []),
 }
-"""By address: a text that the complete page has and the one before has not, and the buttons that open its dialogs."""
+"""By address: a text of the complete page, and the buttons that open its dialogs."""
 
 
 @dataclass
@@ -107,8 +107,10 @@ async def test_page_and_its_dialogs(filled: Filled, shared_page: Page, address: 
     text, buttons = PAGES[address]
     page = shared_page
     await page.keyboard.press("Escape")  # a failed test may have left its dialog
-    await page.goto(filled.site.at(address.format(**filled.ids)))
-    await expect(page.get_by_role("main")).to_contain_text(text)
+    # Any page may have been open before, also one with the same text.
+    for each, shown in (("runs/nonsense", "There is nothing at this address"), (address, text)):
+        await page.goto(filled.site.at(each.format(**filled.ids)))
+        await expect(page.get_by_role("main")).to_contain_text(shown)
     await check(page, address)
     for name in buttons:
         button = page.get_by_role("button", name=name).first
