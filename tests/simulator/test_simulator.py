@@ -18,7 +18,6 @@ from tests.simulator.shrinking import shrink
 
 ROOT = Path(__file__).parents[2]
 FAILURES = sorted(Path(__file__).with_name("failures").glob("*.json"))
-SEEDS_AT_ONCE = 3
 
 
 def simulate(*arguments: object, status: int = 0) -> str:
@@ -28,10 +27,12 @@ def simulate(*arguments: object, status: int = 0) -> str:
     return done.stdout
 
 
-@pytest.mark.parametrize("first", [1, 1 + SEEDS_AT_ONCE])
-def test_seeds(first: int) -> None:
-    """`make simulate ARGS="--seed N"` shortens a failure."""
-    assert simulate("--seed", first, "--seeds", SEEDS_AT_ONCE).count(": ok") == SEEDS_AT_ONCE
+def test_seeds() -> None:
+    """The tests of copying and of equal histories play three other seeds.
+
+    `make simulate ARGS="--seed N"` shortens a failure.
+    """
+    assert simulate("--seed", 4, "--seeds", 3).count(": ok") == 3
 
 
 @pytest.mark.parametrize("part", range(3))
