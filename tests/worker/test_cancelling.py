@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
+import anyio
 import pytest
 from structlog.testing import capture_logs
 
@@ -101,6 +103,27 @@ async def test_a_handler_that_the_program_cancels_has_failed(
     assert (ended.failure_class, ended.category) == (FailureClass.TRANSIENT, "handler_error")
     assert "the program itself cancelled" in ended.message
     assert len((await backend.attempt.list(AttemptList(execution_id=execution_id))).attempts) == attempts
+
+
+@app.task
+async def takes_too_long(way: str) -> None:
+    never = asyncio.Event().wait
+    try:
+        if way == "wait_for":
+            await asyncio.wait_for(never(), 0.001)
+        async with asyncio.timeout(0) if way == "timeout" else nullcontext():
+            with anyio.fail_after(0 if way == "anyio" else None):
+                await never()
+    except TimeoutError as error:
+        raise ConnectionError("no answer") from error
+
+
+@pytest.mark.parametrize("way", ["timeout", "wait_for", "anyio"])
+async def test_a_time_limit_is_not_called_a_cancel(backend: Backend, rig: Rig, way: str) -> None:
+    async with Worker(backend, app):
+        ended = await rig.result(await rig.submit(takes_too_long, way=way))
+    assert ended.message.startswith("ConnectionError: no answer: TimeoutError")
+    assert "ancel" not in ended.message
 
 
 async def test_what_a_cancelled_handler_returns_is_its_result(backend: Backend, rig: Rig) -> None:

@@ -127,6 +127,8 @@ def _describe_chain(error: BaseException) -> str:
             parts.append(_describe_one(current))
         if isinstance(current, HandlerError) and current.tells_causes:
             break
+        if isinstance(current, TimeoutError) and isinstance(current.__context__, asyncio.CancelledError):
+            break  # a time limit works by a cancel
         if current.__cause__ is not None:
             current = current.__cause__
         else:
