@@ -28,7 +28,7 @@ LOWEST := build/lowest
 # warn of each other is no fault.
 LOWEST_TESTS := tests/worker/test_signature.py tests/worker/test_logs.py tests/worker/test_uvloop.py tests/cli/test_tool.py \
 	tests/client/test_http_stores.py tests/server/test_metrics.py tests/server/test_sign_on.py tests/telemetry \
-	tests/backends/postgres/test_urls.py tests/backends/valkey/wire/test_subscriber.py
+	tests/backends/postgres/test_urls.py tests/backends/valkey/wire/test_subscriber.py tests/testing/test_virtual_time.py
 # Frameworks need newer versions of what the other extras accept as well, and are tested with their own lowest by all tests.
 LOWEST_EXTRAS := otel postgres pydantic sentry sso valkey
 NEWEST := build/newest

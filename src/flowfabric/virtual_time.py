@@ -1,7 +1,7 @@
 """An event loop whose time moves only when nothing is left to do, and what the rest asks of the loop it runs in.
 
 Tests run a store, its timers and a worker in one such loop. Its time goes on at once to the next timer, except while
-threads are at work: the store's hold it up, and functions in threads take the time that they really take.
+threads are at work: the store's hold it up. Other threads and child processes take the time that they really take.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import selectors
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -18,6 +19,8 @@ Value = TypeVar("Value")
 
 SILENCE_S: Final = 0.05
 """So long by the real clock a handler's open socket may be silent before time goes on."""
+CHILD_S: Final = 10.0
+"""So long by the real clock a child process counts as working. It may be a server, which never ends."""
 LOOK_EVERY_S: Final = 0.2
 """So often, by the real clock, a loop that waits for threads lets signal handlers run."""
 
@@ -44,6 +47,20 @@ class _Selector(selectors.DefaultSelector):
         return super().select(timeout)
 
 
+def _find_busy_threads_of_anyio(loop: asyncio.AbstractEventLoop) -> set[threading.Thread]:
+    """Return the threads that may work for a loop. From AnyIO 4.17 on, all loops share them.
+
+    Its public limiter counts only the calls that name no other limiter.
+    """
+    return {
+        thread
+        for thread in threading.enumerate()
+        if type(thread).__module__.startswith("anyio.")
+        and getattr(thread, "loop", loop) is loop
+        and getattr(getattr(thread, "queue", None), "unfinished_tasks", 0)
+    }
+
+
 class VirtualLoop(asyncio.SelectorEventLoop):
     """An event loop with a time of its own: `asyncio.sleep` and all timeouts in it go by that."""
 
@@ -53,6 +70,12 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._on_time = on_time
         self._storing = 0
         self._in_threads = 0
+        self._foreign_threads = _find_busy_threads_of_anyio(self)
+        """Threads that are still at the work of an earlier loop."""
+        self._children: Final[dict[asyncio.SubprocessTransport, float]] = {}
+        """Child processes, with the real time of their start."""
+        self.has_handlers: Callable[[], bool] = bool
+        """Whether a handler is running. Without one, no child process is waited for."""
         self._idle: list[asyncio.Future[None]] = []
         self._waits = _Selector()
         super().__init__(self._waits)
@@ -107,10 +130,36 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self.note_work(future, takes_time=True)
         return future
 
+    def create_future(self) -> asyncio.Future[Any]:
+        """Make a future. A thread completes the ones of aiosqlite and of `wrap_future`."""
+        future, maker = super().create_future(), sys._getframe(1)  # pyright: ignore[reportPrivateUsage] -- documented
+        if maker.f_code is asyncio.wrap_future.__code__ or maker.f_globals.get("__package__") == "aiosqlite":
+            self.note_work(future, takes_time=True)
+        return future
+
+    async def subprocess_exec(self, *positional: Any, **options: Any) -> Any:
+        """Start a program."""
+        return self._note_child(*await super().subprocess_exec(*positional, **options))
+
+    async def subprocess_shell(self, *positional: Any, **options: Any) -> Any:
+        """Start a command of the shell."""
+        return self._note_child(*await super().subprocess_shell(*positional, **options))
+
+    def _note_child(self, child: asyncio.SubprocessTransport, protocol: Any) -> tuple[Any, Any]:
+        self._children[child] = time.monotonic()
+        return child, protocol
+
+    def _has_children(self) -> bool:
+        for child, began in tuple(self._children.items()):
+            if child.get_returncode() is not None or time.monotonic() > began + CHILD_S:
+                del self._children[child]
+        return bool(self._children) and self.has_handlers()
+
     def _has_threads_of_anyio(self) -> bool:
         """Whether one of its threads works for this loop: agents and web frameworks run plain functions in those."""
-        own = (thread for thread in threading.enumerate() if getattr(thread, "loop", None) is self)
-        return any(getattr(getattr(thread, "queue", None), "unfinished_tasks", 0) for thread in own)
+        busy = _find_busy_threads_of_anyio(self)
+        self._foreign_threads &= busy
+        return busy != self._foreign_threads
 
     def _end_thread(self, _: object) -> None:
         self._in_threads -= 1
@@ -122,7 +171,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """Do what the loop does when it has nothing to do at this instant."""
         if self._storing > 0:
             return self._waits.wait(LOOK_EVERY_S)
-        if self._in_threads > 0 or self._has_threads_of_anyio():
+        if self._in_threads > 0 or self._has_threads_of_anyio() or self._has_children():
             waited_s = LOOK_EVERY_S if timeout is None else min(timeout, LOOK_EVERY_S)
             began = time.monotonic()
             ready = self._waits.wait(waited_s)

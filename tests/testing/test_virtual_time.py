@@ -4,10 +4,65 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from concurrent.futures import Future
 
 import anyio.to_thread
+import pytest
 
 from flowfabric.virtual_time import VirtualLoop
+
+WAYS = {
+    "anyio": anyio.to_thread.run_sync,
+    "own limiter": lambda function: anyio.to_thread.run_sync(function, limiter=anyio.CapacityLimiter(1)),
+}
+
+
+def new_loop() -> VirtualLoop:
+    return VirtualLoop(lambda _: None)
+
+
+async def is_awaited(way: str) -> bool:
+    """Whether the loop is idle only after a thread has ended; a timer ends it, and fires only while threads work."""
+    loop, may_end = asyncio.get_running_loop(), threading.Event()
+    loop.call_later(0.01, may_end.set)
+    working = asyncio.create_task(WAYS[way](may_end.wait))
+    await loop.wait_idle()
+    may_end.set()
+    return working.done()
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_thread_is_awaited(way: str) -> None:
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        assert runner.run(is_awaited(way))
+        assert runner.run(is_awaited(way))
+
+
+@pytest.mark.timeout(30)
+def test_a_thread_of_an_earlier_test_is_not_awaited() -> None:
+    """Once its work is over, it may serve this test."""
+    may_end, threads = threading.Event(), Future()
+
+    def hang() -> None:
+        threads.set_result(threading.current_thread())
+        may_end.wait()
+
+    async def abandon() -> None:
+        working = asyncio.create_task(anyio.to_thread.run_sync(hang, abandon_on_cancel=True))
+        await asyncio.wrap_future(threads)
+        working.cancel()
+
+    try:
+        asyncio.run(abandon())
+        with asyncio.Runner(loop_factory=new_loop) as runner:
+            runner.run(runner.get_loop().wait_idle())
+            may_end.set()
+            if not hasattr(threads.result(), "loop"):  # older versions end it with its loop
+                threads.result().queue.join()
+            runner.run(runner.get_loop().wait_idle())
+            assert runner.run(is_awaited("anyio"))
+    finally:
+        may_end.set()
 
 
 def test_a_thread_that_ends_while_the_loop_looks_for_threads_is_awaited() -> None:
@@ -18,7 +73,7 @@ def test_a_thread_that_ends_while_the_loop_looks_for_threads_is_awaited() -> Non
         def _has_threads_of_anyio(self) -> bool:
             may_end.set()
             for thread in threading.enumerate():
-                if getattr(thread, "loop", None) is self:
+                if thread.name == "AnyIO worker thread":
                     thread.queue.join()
             return super()._has_threads_of_anyio()
 
