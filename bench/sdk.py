@@ -21,7 +21,7 @@ from bench.processes import serving
 from bench.stores import place
 from flowfabric.backends import connect
 from flowfabric.client.http import HttpStores
-from flowfabric.contract.backend import Backend, Stores
+from flowfabric.contract.backend import Backend
 from flowfabric.contract.execution import ExecutionCreate, ExecutionCreateMany
 from flowfabric.contract.ids import Kind
 from flowfabric.contract.payloads import Payload
@@ -155,9 +155,6 @@ async def _all_done(processes: list[asyncio.subprocess.Process], tasks: int) -> 
 async def http_worker(url: str, slots: int) -> None:
     """Entry of a worker process: starts when told on standard input, says what it has done, ends by SIGTERM."""
 
-    async def another() -> Stores:
-        return HttpStores(url)
-
     echo = _Echo()
 
     async def report() -> None:
@@ -170,7 +167,7 @@ async def http_worker(url: str, slots: int) -> None:
     await stores.ping()
     print("ready", flush=True)
     await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)
-    worker = Worker(stores, echo.app, concurrency=slots, lanes=["bench"], stores_factory=another)
+    worker = Worker(stores, echo.app, concurrency=slots, lanes=["bench"])
     reporting = asyncio.create_task(report())
     await worker.run(handle_signals=True)
     reporting.cancel()

@@ -65,7 +65,7 @@ async def test_tasks_of_two_languages_call_each_other(served: tuple[str, Client]
     """The example runs as its page says, with the worker in Python beside it."""
     url, ff = served
     stores = HttpStores(url, token=ALL)
-    worker = Worker(stores, total.app, stores_factory=lambda: HttpStores(url, token=ALL))
+    worker = Worker(stores, total.app)
     async with worker, program(EXAMPLE / "main.ts", FLOWFABRIC_URL=url, FLOWFABRIC_TOKEN=WORK):
         average = await ff.submit("average", numbers=[1, 2, 6])
         greeting = await ff.submit(total.greet, name="Ada")
@@ -90,7 +90,7 @@ async def test_an_undoing_is_not_taken_for_a_run_of_its_task(served: tuple[str, 
         raise PermanentError("no total")
 
     stores = HttpStores(url, token=ALL)
-    worker = Worker(stores, app, stores_factory=lambda: HttpStores(url, token=ALL))
+    worker = Worker(stores, app)
     async with worker, program(EXAMPLE / "main.ts", FLOWFABRIC_URL=url, FLOWFABRIC_TOKEN=WORK):
         changes, run = await ff.changes().begin(), await ff.submit("average", numbers=[1])
         async with asyncio.timeout(PATIENCE_S):

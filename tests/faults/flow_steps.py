@@ -66,12 +66,7 @@ async def serve(points: Points, store_url: str, port: int) -> None:
 async def work(points: Points, url: str, lease_ttl_s: float) -> None:
     """Work for a server."""
 
-    async def another() -> HttpStores:
-        return HttpStores(url)
-
-    stores = await another()
+    stores = HttpStores(url)
     points.watch(stores)
-    worker = Worker(
-        stores, app_at(points), lease_ttl=lease_ttl_s, liveness_ttl=LIVENESS_TTL_S, stores_factory=another
-    )
+    worker = Worker(stores, app_at(points), lease_ttl=lease_ttl_s, liveness_ttl=LIVENESS_TTL_S)
     await worker.run()

@@ -81,7 +81,7 @@ async def hold(stores: Stores, lease: Lease, witness: Witness) -> None:
 async def main(url: str, folder: Path) -> None:
     """Claim and hold until killed."""
     witness = Witness(folder)
-    async with open_stores(url) as opened:
+    async with open_stores(url) as stores:
         while True:
             claim = LeaseClaim(
                 worker_id=WorkerId("holder"),
@@ -92,8 +92,8 @@ async def main(url: str, folder: Path) -> None:
                 wait_ms=1_000,
                 claim_id=ClaimId(ids.mint_uuid()),
             )
-            claimed = await until_answered(lambda claim=claim: opened.stores.lease.claim(claim))
-            await asyncio.gather(*(hold(opened.stores, lease, witness) for lease in claimed.leases))
+            claimed = await until_answered(lambda claim=claim: stores.lease.claim(claim))
+            await asyncio.gather(*(hold(stores, lease, witness) for lease in claimed.leases))
 
 
 if __name__ == "__main__":

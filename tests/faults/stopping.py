@@ -132,10 +132,7 @@ async def serve(points: Points, store_url: str, port: int) -> None:
 async def work(points: Points, url: str, lane: str, lease_ttl_s: float) -> None:
     """Work for a server on a lane."""
 
-    async def another() -> HttpStores:
-        return HttpStores(url)
-
-    stores = await another()
+    stores = HttpStores(url)
     points.watch(stores)
     worker = Worker(
         stores,
@@ -143,7 +140,6 @@ async def work(points: Points, url: str, lane: str, lease_ttl_s: float) -> None:
         lanes=(lane,),
         lease_ttl=lease_ttl_s,
         liveness_ttl=LIVENESS_TTL_S,
-        stores_factory=another,
     )
     await worker.run()
 

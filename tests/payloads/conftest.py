@@ -106,19 +106,15 @@ async def working(store: str, app: App, folder: Path) -> AsyncIterator[Client]:
             yield ff
         return
     async with running(f"sqlite:///{folder / 'store.db'}") as url, flowfabric.connect(url) as ff:
-
-        async def another() -> Stores:
-            return HttpStores(url)
-
         stores = HttpStores(url)
-        async with _worker(with_codec(stores), app, another):
+        async with _worker(with_codec(stores), app):
             yield ff
         await stores.close()
 
 
 @asynccontextmanager
-async def _worker(stores: Stores, app: App, factory: object = None) -> AsyncIterator[None]:
-    worker = Worker(stores, app, stores_factory=factory)  # pyright: ignore[reportArgumentType]
+async def _worker(stores: Stores, app: App) -> AsyncIterator[None]:
+    worker = Worker(stores, app)
     await worker.start()
     try:
         yield

@@ -5,7 +5,6 @@ from functools import partial
 import pytest
 
 from flowfabric import App, Context, PermanentError, TaskFailed, connect
-from flowfabric.client.http import HttpStores
 from flowfabric.contract.errors import ExecutionNotFound, Forbidden
 from flowfabric.contract.execution import ExecutionCreate, ExecutionList
 from flowfabric.contract.flow import FlowAdd, FlowCreate
@@ -53,10 +52,7 @@ async def site(start):
 async def mail(site):
     """A client and a worker with the token for `mail.*`. No run of another task may exist at the end."""
 
-    async def again():
-        return HttpStores(site.url, token=MAIL)
-
-    async with connect(site.url, token=MAIL) as ff, Worker(ff.stores, app, stores_factory=again):
+    async with connect(site.url, token=MAIL) as ff, Worker(ff.stores, app):
         yield ff
     assert not (await site.backend.execution.list(ExecutionList(kind="bill"))).executions
 

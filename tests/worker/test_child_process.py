@@ -143,10 +143,7 @@ async def test_a_handler_waits_and_tells_others_where_to_answer(
     async with running(backend) as url:
         stores = HttpStores(url)
 
-        async def another() -> HttpStores:
-            return HttpStores(url)
-
-        async with Worker(stores, app, stores_factory=another):
+        async with Worker(stores, app):
             result = await Rig(stores).run(rests)
         await stores.close()
     assert isinstance(result, ResultCompleted) and result.result is not None

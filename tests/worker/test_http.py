@@ -24,7 +24,9 @@ from flowfabric.contract.execution import (
     ResultFailed,
 )
 from flowfabric.contract.lease import LeaseHistory
+from flowfabric.contract.operations import STORES
 from flowfabric.contract.states import CancelSource, PublicState
+from flowfabric.payloads.settings import with_codec
 from flowfabric.server.run import running
 from flowfabric.worker import App, Context, Worker
 from flowfabric.worker.claiming import RECOVERY_TRIES
@@ -123,10 +125,7 @@ async def returns_much() -> str:
 
 
 def worker_of(url: str, of: App = app, attempt_timeout_s: float = 0.5, **options: Any) -> Worker:
-    async def another() -> Stores:
-        return HttpStores(url, attempt_timeout_s=attempt_timeout_s)
-
-    return Worker(HttpStores(url, attempt_timeout_s=attempt_timeout_s), of, stores_factory=another, **options)
+    return Worker(HttpStores(url, attempt_timeout_s=attempt_timeout_s), of, **options)
 
 
 @asynccontextmanager
@@ -432,12 +431,16 @@ async def test_a_worker_outlives_its_server() -> None:
             await worker.stores.close()
 
 
-async def test_a_client_of_one_loop_needs_a_factory() -> None:
-    """A worker over an HTTP client says that the renewal thread needs one of its own."""
-    stores = HttpStores("http://127.0.0.1:9")
+@pytest.mark.parametrize("has_codec", [False, True])
+async def test_stores_of_the_programs_own_need_a_factory(has_codec: bool, monkeypatch, tmp_path) -> None:
+    """The renewal thread cannot open them by itself."""
+    if has_codec:
+        monkeypatch.setenv("FLOWFABRIC_PAYLOADS", str(tmp_path))
+    server = HttpStores("http://127.0.0.1:9")
+    own = type("Own", (), {concept: getattr(server, concept) for concept in STORES})()
     with pytest.raises(Misuse, match="stores_factory="):
-        await Worker(stores, app).start()
-    await stores.close()
+        await Worker(with_codec(own), app).start()
+    await server.close()
 
 
 async def test_a_result_too_large_for_a_request_fails_for_good() -> None:

@@ -7,7 +7,6 @@ from collections.abc import AsyncGenerator
 import pytest
 
 from flowfabric import App, Client, Context, connect
-from flowfabric.client.http import HttpStores
 from flowfabric.contract import limits
 from flowfabric.server.run import running
 from flowfabric.worker import Worker, calls
@@ -54,13 +53,8 @@ async def client(request: pytest.FixtureRequest) -> AsyncGenerator[Client]:
             async with Worker(rig.stores, app):
                 yield Client(rig.stores)
             return
-        async with running(backend, engine=False) as url, connect(url) as found:
-
-            async def again() -> HttpStores:
-                return HttpStores(url)
-
-            async with Worker(found.stores, app, stores_factory=again):
-                yield found
+        async with running(backend, engine=False) as url, connect(url) as found, Worker(found.stores, app):
+            yield found
 
 
 @pytest.mark.parametrize("missing", [0, 1])

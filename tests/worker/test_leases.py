@@ -13,7 +13,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from flowfabric.contract import limits
-from flowfabric.contract.backend import Backend, Stores
+from flowfabric.contract.backend import Backend
 from flowfabric.contract.execution import (
     ExecutionCancel,
     ExecutionSetDeadline,
@@ -228,14 +228,17 @@ async def test_a_blocked_event_loop_keeps_its_leases(backend: Backend, rig: Rig)
     assert any(line["event"] == "event_loop_free_again" for line in lines)
 
 
-async def test_renewal_begins_after_its_stores_could_not_be_opened(backend: Backend, rig: Rig) -> None:
+@pytest.mark.parametrize("is_async", [True, False])
+async def test_renewal_begins_after_its_stores_could_not_be_opened(
+    backend: Backend, rig: Rig, is_async: bool
+) -> None:
     """Whatever opening the renewal thread's own stores raises, it is tried again, and the lease is kept."""
     trouble = [OSError("too many open files"), KeyError("HOME")]
 
-    async def factory() -> Stores:
+    def factory() -> object:
         if trouble:
             raise trouble.pop()
-        return await backend.another()
+        return backend.another() if is_async else backend
 
     async with Worker(backend, app, lease_ttl="300ms", stores_factory=factory):
         execution_id = await rig.submit(blocks, seconds=1.0)

@@ -265,7 +265,7 @@ async def test_an_end_can_be_repeated_after_a_transport_error(cut: Cut) -> None:
         async with cutting(port) as proxy:
             stores = HttpStores(proxy.url)
             execution_id = await rig.submit("any")
-            async with client(stores, stores_factory=lambda: _another(proxy.url)) as worker:
+            async with client(stores) as worker:
                 task = await worker.claim_next()
                 assert task is not None
                 proxy.cut("/complete", cut, times=100)
@@ -290,7 +290,7 @@ async def test_a_frame_after_one_that_was_given_up_is_stored(cut: Cut, is_repeat
     ):
         stores = HttpStores(proxy.url)
         execution_id = await rig.submit("any")
-        async with client(stores, stores_factory=lambda: _another(url)) as worker:
+        async with client(stores) as worker:
             task = await worker.claim_next()
             assert task is not None
             proxy.cut("/stream", cut, times=100)
@@ -322,7 +322,7 @@ async def test_a_lease_found_again_is_renewed_in_time() -> None:
     ):
         stores = HttpStores(proxy.url)
         execution_id = await rig.submit("any")
-        async with client(stores, lease_ttl="3s", stores_factory=lambda: _another(url)) as worker:
+        async with client(stores, lease_ttl="3s") as worker:
             proxy.cut("/claim", Cut.REPLY, times=100)
             with without_resends(), pytest.raises(OutcomeUnknown):
                 await worker.claim_next()
@@ -340,10 +340,6 @@ async def test_a_lease_found_again_is_renewed_in_time() -> None:
             await until(lambda: is_at(first_end + 100))
             await task.complete()
         await stores.close()
-
-
-async def _another(url: str) -> Stores:
-    return HttpStores(url)
 
 
 async def test_misuse_is_named(backend: Backend) -> None:

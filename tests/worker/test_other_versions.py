@@ -12,7 +12,6 @@ import pytest
 from flowfabric import Client
 from flowfabric.backends.clock import ManualClock
 from flowfabric.client.http import HttpStores
-from flowfabric.contract.backend import Stores
 from flowfabric.contract.execution import ResultFailed
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.states import PublicState
@@ -69,13 +68,9 @@ async def stores_of(world: World, over_http: bool) -> AsyncGenerator[dict[str, A
         yield {"stores": world.backend}
         return
     async with running(world.backend, engine=False) as url:
-
-        async def another() -> Stores:
-            return HttpStores(url)
-
         stores = HttpStores(url)
         try:
-            yield {"stores": stores, "stores_factory": another}
+            yield {"stores": stores}
         finally:
             await stores.close()
 

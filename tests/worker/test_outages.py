@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from flowfabric.client.http import HttpStores
-from flowfabric.contract.backend import Backend, Stores
+from flowfabric.contract.backend import Backend
 from flowfabric.contract.errors import OutcomeUnknown
 from flowfabric.contract.execution import ResultCompleted
 from flowfabric.engine.supervisor import Engine
@@ -39,12 +39,9 @@ async def test_what_ran_through_an_outage_is_done_once() -> None:
         proxy = Proxy(int(url.rpartition(":")[2]))
         await proxy.open()
 
-        async def another() -> Stores:
-            return HttpStores(f"http://127.0.0.1:{proxy.port}")
-
-        stores = await another()
+        stores = HttpStores(f"http://127.0.0.1:{proxy.port}")
         try:
-            async with Worker(stores, app, lease_ttl=TTL_S, stores_factory=another):
+            async with Worker(stores, app, lease_ttl=TTL_S):
                 execution_id = await rig.submit(charge)
                 await until(lambda: len(begun) == 1)
                 await proxy.shut()

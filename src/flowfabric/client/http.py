@@ -136,6 +136,15 @@ class HttpStores:
         """
         if not (timeout_s > 0 and attempt_timeout_s > 0):
             raise Misuse("timeout_s and attempt_timeout_s are numbers of seconds above 0")
+        self._reopen: Callable[[], HttpStores] = partial(
+            HttpStores,
+            url,
+            token=token,
+            timeout_s=timeout_s,
+            attempt_timeout_s=attempt_timeout_s,
+            reply_bytes_max=reply_bytes_max,
+            trust_environment=trust_environment,
+        )
         self._transport: Transport = Transport(
             parse_endpoint(url),
             token=token,
@@ -189,6 +198,10 @@ class HttpStores:
         if known.now_ms is None:
             return self._transport.now_ms()
         return known.now_ms + round((asyncio.get_running_loop().time() - self._learned_at) * 1_000)
+
+    async def another(self) -> HttpStores:
+        """Return stores with the same options for another event loop; their user closes them."""
+        return self._reopen()
 
     async def close(self) -> None:
         """Close all connections; calls under way end with `Unavailable` or `OutcomeUnknown`."""

@@ -17,7 +17,8 @@ import traceback
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
-from typing import Final, TypeGuard
+from inspect import isawaitable
+from typing import Final, TypeGuard, cast
 from weakref import WeakKeyDictionary, WeakSet
 
 from flowfabric.client.durations import Duration, milliseconds
@@ -36,6 +37,7 @@ from flowfabric.contract.errors import (
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.worker import WorkerHeartbeat, WorkerListen, WorkerRegister
 from flowfabric.deadlines import within
+from flowfabric.payloads.settings import without_codec
 from flowfabric.telemetry import log, metrics
 from flowfabric.virtual_time import clock_of, is_virtual
 from flowfabric.worker.leases import (
@@ -50,7 +52,7 @@ from flowfabric.worker.leases import (
 
 _LOG: Final = log.get_logger("flowfabric.worker")
 
-StoresFactory = Callable[[], Awaitable[Stores]]
+StoresFactory = Callable[[], Awaitable[Stores] | Stores]
 """Opens the stores for the renewal thread; called there, and what it returns is closed there."""
 
 NEWS_REPEATS: Final = 3
@@ -82,7 +84,7 @@ def lease_ttl_ms(stores: Stores, lease_ttl: Duration | None) -> int:
 
 
 def is_embedded(stores: Stores) -> TypeGuard[Backend]:
-    """Say whether these stores are a store in this process: it has a clock to ask and can be had for another loop."""
+    """Say whether these stores are a store in this process: it has a clock and timers."""
     return hasattr(stores, "timers")
 
 
@@ -100,12 +102,12 @@ class LeaseKeeper:
     ) -> None:
         """Prepare a thread for the running event loop.
 
-        Without `stores_factory` the thread asks `stores` for its own, which then must be an embedded store.
+        Without `stores_factory` the thread gets its own from `stores.another`.
 
-        Raises: Misuse when it is not.
+        Raises: Misuse for stores of the program's own that lack it.
         """
-        if stores_factory is None and is_embedded(stores):
-            stores_factory = stores.another
+        if stores_factory is None and hasattr(without_codec(stores), "another"):
+            stores_factory = cast("Backend", stores).another
         if stores_factory is None:
             raise Misuse(
                 "these stores belong to one event loop, and leases are renewed in another: pass stores_factory=, "
@@ -269,7 +271,8 @@ class LeaseKeeper:
         tries = 0
         while stopping is not None and not stopping.is_set():
             try:
-                return await self._factory()
+                opened = self._factory()
+                return await opened if isawaitable(opened) else opened
             except Exception as error:  # without this thread all longer work would be done again and again
                 if tries == 0:
                     _LOG.warning("lease_renewal_waits_for_store", error=str(error) or type(error).__name__)

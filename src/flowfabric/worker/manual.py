@@ -70,7 +70,7 @@ class WorkerClient:
 
         `queues`: where it looks for runs, `default` unless given. `tasks`: the names of the tasks it runs, any unless
         given. `lanes` and `kinds` are their former names. `max_concurrent`: runs held at once. `stores_factory` opens
-        the renewal thread's own stores: needed when `stores` belong to one event loop, as an HTTP client does.
+        the renewal thread's own stores; only stores of the program's own making need it.
 
         Raises: `Misuse` when an option is out of range.
         """

@@ -221,14 +221,14 @@ async def report_death(settings: WorkerSettings, ending: str, reason: str) -> No
     try:
         async with (
             within(REPORT_DEADLINE_S),
-            open_stores(settings.url, token=settings.token, timers=False) as opened,
+            open_stores(settings.url, token=settings.token, timers=False) as stores,
         ):
-            for found in await all_workers(opened.stores.worker.list, namespace):
+            for found in await all_workers(stores.worker.list, namespace):
                 if found.worker_instance.endswith(ending):
                     command = WorkerMarkDead(
                         worker_instance=found.worker_instance, namespace=namespace, reason=reason
                     )
-                    await opened.stores.worker.mark_dead(command)
+                    await stores.worker.mark_dead(command)
     except (FlowFabricError, TimeoutError, OSError) as error:
         _LOG.warning(
             "process_death_unreported", error=str(error) or f"no answer within {REPORT_DEADLINE_S:g} s"
