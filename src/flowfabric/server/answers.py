@@ -73,9 +73,19 @@ class Asset(msgspec.Struct, frozen=True):
         return self.answer
 
 
+def drop_frames(error: BaseException | None) -> None:
+    """Free the request of an error that is answered.
+
+    Its frames lead back to it, and the garbage collector would keep hundreds of them with their payloads.
+    """
+    while error is not None and error.__traceback__ is not None:
+        error = error.with_traceback(None).__context__
+
+
 def of_error(error: FlowFabricError) -> Answer:
     """Return the answer that reports an error."""
     counting.count_refusal(error)
+    drop_frames(error)
     headers: list[tuple[bytes, bytes]] = [JSON, NO_STORE]
     if isinstance(error, Unauthorized):
         headers.append((b"www-authenticate", b"Bearer"))

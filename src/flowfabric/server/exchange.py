@@ -170,6 +170,7 @@ class Exchange:
                 LOG.error("the application did not finish its answer")
                 await self._give_up()
         finally:
+            self._body = []  # an unread body would stay with the connection's cycle
             if self.task is not None:
                 tasks.discard(self.task)
                 self.task = None
