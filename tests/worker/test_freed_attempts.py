@@ -80,6 +80,30 @@ async def catches_a_failure(ctx, large):
     await ctx.step("other", pay)
 
 
+async def fails_in_a_thread(ctx, large):
+    await ctx.step("pay", len, large)
+
+
+async def returns_too_much(ctx, large):
+    await ctx.step("pay", lambda: "x" * 2_000_000)
+
+
+async def returns_no_json(ctx, large):
+    await ctx.step("pay", lambda: large)
+
+
+async def gives_a_step_up(ctx, large):
+    async def hang(large):
+        await asyncio.Event().wait()
+
+    with suppress(TimeoutError):
+        await asyncio.wait_for(ctx.step("hang", hang, large), 0.01)
+
+
+async def fails_in_a_branch(ctx, large):
+    await asyncio.gather(ctx.step("a", pay, large), ctx.step("b", refuse, large))
+
+
 async def retries_a_step(ctx, large):
     async def flaky(large):
         raise ConnectionError
@@ -136,7 +160,8 @@ async def is_undone(ctx, large):
 ENDS = (returns, raises, writes, is_undone)
 STEPS = (does_steps, gathers_steps, fails_in_a_step, catches_a_failure, retries_a_step)
 WAITS = (sleeps, delays, calls, gathers_calls, maps, races, waits_in_a_race, reads_an_inbox)
-BODIES = {each.__name__: each for each in (*ENDS, *STEPS, *WAITS)}
+FAULTS = (fails_in_a_thread, returns_too_much, returns_no_json, gives_a_step_up, fails_in_a_branch)
+BODIES = {each.__name__: each for each in (*ENDS, *STEPS, *FAULTS, *WAITS)}
 
 
 @app.task(timeout="1m")

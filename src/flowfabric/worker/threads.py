@@ -95,9 +95,7 @@ class StepThread(Generic[Value]):
     def __init__(self, function: Callable[[], Value]) -> None:
         self._start: Final = threading.Lock()
         """Taken by the thread, or by a cancel that comes first."""
-        self.future: Final[asyncio.Future[Value]] = asyncio.ensure_future(
-            asyncio.to_thread(self._call, function)
-        )
+        self.future: asyncio.Future[Value] = asyncio.ensure_future(asyncio.to_thread(self._call, function))
         # After a cancel nothing awaits it, and asyncio would log its error as a bug.
         self.future.add_done_callback(drop_error)
 
@@ -108,6 +106,9 @@ class StepThread(Generic[Value]):
         except asyncio.CancelledError:
             if self._start.acquire(blocking=False):
                 self.future.cancel()
+            raise
+        except Exception:
+            del self.future  # it would be a cycle with the error's frames
             raise
 
     def _call(self, function: Callable[[], Value]) -> Value:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
@@ -40,9 +41,14 @@ class _OpenFailure(msgspec.Struct, frozen=True):
     task: asyncio.Task[Any] | None
     """The task that got it."""
 
+    @property
+    def key(self) -> object:
+        """Stands for it in the context of its task, where the task itself would be a cycle."""
+        return self.name, self.task and weakref.ref(self.task)
 
-_KNOWN: Final = ContextVar[tuple[_OpenFailure, ...]]("known_failures", default=())
-"""The failures that a task has got. Branches that it starts afterwards inherit them."""
+
+_KNOWN: Final = ContextVar[tuple[object, ...]]("known_failures", default=())
+"""The keys of the failures that a task has got. Branches that it starts afterwards inherit them."""
 
 
 class Failures:
@@ -92,7 +98,8 @@ class Failures:
         if self._journal.had(name):
             self._replayed[name] = len(self._sequencer.causes) + len(self._unsaved)
         self._open.append(failure := _OpenFailure(name, asyncio.current_task()))
-        _KNOWN.set((*(each for each in _KNOWN.get() if each in self._open), failure))
+        still_open = {each.key for each in self._open} if _KNOWN.get() else ()
+        _KNOWN.set((*(each for each in _KNOWN.get() if each in still_open), failure.key))
 
     def go_on(self) -> None:
         """Note that the current task gets a result. A step that it begins at once answers no other task."""
@@ -110,7 +117,7 @@ class Failures:
         if self._open:
             known = _KNOWN.get()
             self._open = [
-                each for each in self._open if not (each in known or self._is_known_here(each.task))
+                each for each in self._open if not (each.key in known or self._is_known_here(each.task))
             ]
 
     def _is_known_here(self, failed: asyncio.Task[Any] | None) -> bool:

@@ -113,7 +113,7 @@ class Sequencer:
         """Spent waiting for requests of stored events. Timers get it back, or a retry's step would have no time."""
         self.expired: list[Timer] = []
         """Timers that have fired and are not stored."""
-        self._pump: asyncio.Task[None] | None = None
+        self.pump: asyncio.Task[None] | None = None
         self._woken: asyncio.Future[None] | None = None
         self._countdown: asyncio.Future[None] | None = None
         self._rounds: int = 0
@@ -366,7 +366,7 @@ class Sequencer:
     @property
     def is_working(self) -> bool:
         """Whether it gives turns, or may still have to."""
-        return self._pump is not None or bool(self._busy)
+        return self.pump is not None or bool(self._busy)
 
     def close(self) -> None:
         """Replay nothing more: the handler has ended. Steps that still run are stored, and timers just fire."""
@@ -380,8 +380,8 @@ class Sequencer:
 
     async def flush(self) -> None:
         """Give the results of steps that were cancelled after their end a moment to be stored."""
-        if self._is_closed and self._pump is not None:
-            await asyncio.wait((self._pump,), timeout=PATIENCE_MAX_S)
+        if self._is_closed and self.pump is not None:
+            await asyncio.wait((self.pump,), timeout=PATIENCE_MAX_S)
 
     # Turns --------------------------------------------------------------------------------------------------------
 
@@ -418,8 +418,8 @@ class Sequencer:
     def _wake(self) -> None:
         if self._woken is not None and not self._woken.done():
             self._woken.set_result(None)
-        if self._pump is None and self._has_work:
-            self._pump = start_aside(self._run.loop, self._give_turns())
+        if self.pump is None and self._has_work:
+            self.pump = start_aside(self._run.loop, self._give_turns())
 
     async def _give_turns(self) -> None:
         try:
@@ -439,7 +439,7 @@ class Sequencer:
                 elif self._due:
                     await self._timer_turn()
         finally:
-            self._pump = None
+            self.pump = None
 
     async def _replay_turn(self) -> None:
         """Release the waiters of the lowest turn, unless something has to come before."""
