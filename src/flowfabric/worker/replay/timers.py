@@ -73,6 +73,8 @@ class Timer(msgspec.Struct, eq=False, weakref=True):
         """Call back, unless it has fired or was cancelled."""
         if self.is_set:
             self.has_fired = True
+            if self.handle is not None:
+                self.handle.cancel()  # it lets go of this timer and the sequencer
             if self.task is not None and not self.site.is_sleep:
                 give_up(self.task.get_coro())
             self.callback()
