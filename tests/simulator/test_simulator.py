@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.simulator.planting import FAULTS, problem_of
 from tests.simulator.scenarios import draw
 from tests.simulator.shrinking import shrink
 
@@ -74,6 +75,11 @@ def test_a_failure_is_shortened_and_recorded(tmp_path: Path) -> None:
         workflow | {"plan": [], "plans": [[], [], []]},
     ]
     assert "a list shows a run of the engine" in simulate(shortest, *plant, status=1)
+
+
+def test_each_planted_fault_fits_the_source() -> None:
+    """Otherwise rewrite its entry in `planted.toml`."""
+    assert {name: problem for name in FAULTS if (problem := problem_of(name))} == {}
 
 
 def test_shrinking_ends_where_nothing_more_can_go() -> None:
