@@ -74,3 +74,5 @@ async def test_the_refusal_shows_the_right_call(mistake, advice: str) -> None:
 def test_a_client_that_was_not_opened() -> None:
     with pytest.raises(AttributeError, match="submit: this client is not open yet"):
         flowfabric.connect("sqlite:///:memory:").submit(ship, 1)
+    with pytest.raises(TypeError, match="connect_sync"), flowfabric.connect("sqlite:///:memory:"):
+        pass
