@@ -31,7 +31,8 @@ def free(attempt: RunningAttempt) -> None:
     """Free an attempt and its replays of ended runs, unless a part of them goes on."""
     if attempt.reporting is not None or attempt.runner is None or not attempt.runner.done():
         return
-    if attempt.steps is not None and (pump := attempt.steps.sequencer.pump) is not None:
+    steps: Steps | None = attempt.steps
+    if steps is not None and (pump := steps.sequencer.pump) is not None:
         pump.add_done_callback(lambda _: free(attempt))  # a quick report has overtaken its last rounds
         return
     if _goes_on(attempt) or any(map(_goes_on, attempt.replays)):
