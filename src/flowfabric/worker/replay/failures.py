@@ -98,7 +98,7 @@ class Failures:
         if self._journal.had(name):
             self._replayed[name] = len(self._sequencer.causes) + len(self._unsaved)
         self._open.append(failure := _OpenFailure(name, asyncio.current_task()))
-        still_open = {each.key for each in self._open} if _KNOWN.get() else ()
+        still_open = [each.key for each in self._open] if _KNOWN.get() else ()  # a dead key has no hash
         _KNOWN.set((*(each for each in _KNOWN.get() if each in still_open), failure.key))
 
     def go_on(self) -> None:
