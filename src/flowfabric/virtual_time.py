@@ -19,8 +19,8 @@ Value = TypeVar("Value")
 
 SILENCE_S: Final = 0.05
 """So long by the real clock a handler's open socket may be silent before time goes on."""
-CHILD_S: Final = 10.0
-"""So long by the real clock a child process counts as working. It may be a server, which never ends."""
+OUTSIDE_S: Final = 10.0
+"""So long by the real clock a child process or a call of aiosqlite counts as work. Either may never end."""
 LOOK_EVERY_S: Final = 0.2
 """So often, by the real clock, a loop that waits for threads lets signal handlers run."""
 
@@ -72,9 +72,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._in_threads = 0
         self._foreign_threads = _find_busy_threads_of_anyio(self)
         """Threads that are still at the work of an earlier loop."""
-        self._children: Final[dict[asyncio.SubprocessTransport, float]] = {}
-        """Child processes, with the real time of their start."""
-        self.has_handlers: Callable[[], bool] = bool
+        self._outside: Final[dict[Callable[[], bool], float]] = {}
+        """Each says whether a piece of work is over; with the real time of its start."""
+        self.has_handlers: Callable[[], bool] = lambda: False
         """Whether a handler is running. Without one, no child process is waited for."""
         self._idle: list[asyncio.Future[None]] = []
         self._waits = _Selector()
@@ -133,8 +133,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         """Make a future. A thread completes the ones of aiosqlite and of `wrap_future`."""
         future, maker = super().create_future(), sys._getframe(1)  # pyright: ignore[reportPrivateUsage] -- documented
-        if maker.f_code is asyncio.wrap_future.__code__ or maker.f_globals.get("__package__") == "aiosqlite":
+        if maker.f_code is asyncio.wrap_future.__code__:
             self.note_work(future, takes_time=True)
+        elif maker.f_globals.get("__package__") == "aiosqlite":
+            self._outside[future.done] = time.monotonic()
+            future.add_done_callback(lambda done: self._outside.pop(done.done))
         return future
 
     async def subprocess_exec(self, *positional: Any, **options: Any) -> Any:
@@ -146,14 +149,14 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return self._note_child(*await super().subprocess_shell(*positional, **options))
 
     def _note_child(self, child: asyncio.SubprocessTransport, protocol: Any) -> tuple[Any, Any]:
-        self._children[child] = time.monotonic()
+        self._outside[lambda: child.get_returncode() is not None or not self.has_handlers()] = (
+            time.monotonic()
+        )
         return child, protocol
 
-    def _has_children(self) -> bool:
-        for child, began in tuple(self._children.items()):
-            if child.get_returncode() is not None or time.monotonic() > began + CHILD_S:
-                del self._children[child]
-        return bool(self._children) and self.has_handlers()
+    def _has_outside_work(self) -> bool:
+        since = time.monotonic() - OUTSIDE_S
+        return any(began > since and not is_over() for is_over, began in tuple(self._outside.items()))
 
     def _has_threads_of_anyio(self) -> bool:
         """Whether one of its threads works for this loop: agents and web frameworks run plain functions in those."""
@@ -171,7 +174,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """Do what the loop does when it has nothing to do at this instant."""
         if self._storing > 0:
             return self._waits.wait(LOOK_EVERY_S)
-        if self._in_threads > 0 or self._has_threads_of_anyio() or self._has_children():
+        if self._in_threads > 0 or self._has_threads_of_anyio() or self._has_outside_work():
             waited_s = LOOK_EVERY_S if timeout is None else min(timeout, LOOK_EVERY_S)
             began = time.monotonic()
             ready = self._waits.wait(waited_s)

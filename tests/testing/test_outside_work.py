@@ -88,7 +88,7 @@ async def starts_a_server(then_s: int) -> None:
 @pytest.mark.parametrize(("then_s", "child_s"), [(0, 3_600), (3_600, 0.1)])
 async def test_a_server_does_not_hold_the_clock(ff, monkeypatch, then_s: int, child_s: float) -> None:
     """Neither after its task nor after its first seconds."""
-    monkeypatch.setattr(virtual_time, "CHILD_S", child_s)
+    monkeypatch.setattr(virtual_time, "OUTSIDE_S", child_s)
     await (await ff.submit(starts_a_server, then_s)).result()
     server = servers.pop()
     assert server.returncode is None
@@ -97,3 +97,16 @@ async def test_a_server_does_not_hold_the_clock(ff, monkeypatch, then_s: int, ch
     closing.add_done_callback(lambda _: ended.set())
     server.stdin.close()
     await asyncio.to_thread(ended.wait)
+
+
+@app.task
+async def stops_twice() -> None:
+    connection = await aiosqlite.connect(":memory:")
+    await connection.close()
+    connection.stop()
+
+
+@pytest.mark.timeout(60)
+def test_a_call_that_no_thread_answers_does_not_hold_the_clock(ff, monkeypatch) -> None:
+    monkeypatch.setattr(virtual_time, "OUTSIDE_S", 0.5)
+    assert ff.submit(stops_twice).result() is None
