@@ -290,7 +290,7 @@ async def test_a_frame_after_one_that_was_given_up_is_stored(cut: Cut, is_repeat
     ):
         stores = HttpStores(proxy.url)
         execution_id = await rig.submit("any")
-        async with client(stores) as worker:
+        async with client(stores, stores_factory=lambda: HttpStores(url)) as worker:
             task = await worker.claim_next()
             assert task is not None
             proxy.cut("/stream", cut, times=100)
@@ -322,7 +322,7 @@ async def test_a_lease_found_again_is_renewed_in_time() -> None:
     ):
         stores = HttpStores(proxy.url)
         execution_id = await rig.submit("any")
-        async with client(stores, lease_ttl="3s") as worker:
+        async with client(stores, lease_ttl="3s", stores_factory=lambda: HttpStores(url)) as worker:
             proxy.cut("/claim", Cut.REPLY, times=100)
             with without_resends(), pytest.raises(OutcomeUnknown):
                 await worker.claim_next()
