@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
@@ -17,8 +18,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from flowfabric import App, virtual_time
 
 app = App("outside")
-LONGER_THAN_SILENCE = partial(threading.Event().wait, 2 * virtual_time.SILENCE_S)
-PROGRAM = ("sleep", str(2 * virtual_time.SILENCE_S))
+WORK_S = 2 * virtual_time.SILENCE_S
+PROGRAM = ("sleep", str(WORK_S))  # sleeps: real time is the point
 SLOW_QUERY = (
     "WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c LIMIT 100000) SELECT max(x) FROM c"
 )
@@ -29,9 +30,13 @@ def flowfabric_app() -> App:
     return app
 
 
+def work() -> None:
+    time.sleep(WORK_S)  # sleeps: real time is the point
+
+
 async def own_pool() -> None:
     with ThreadPoolExecutor() as pool:
-        await asyncio.wrap_future(pool.submit(LONGER_THAN_SILENCE))
+        await asyncio.wrap_future(pool.submit(work))
 
 
 async def sqlite() -> None:
@@ -57,8 +62,8 @@ async def shell() -> None:
 
 
 WAYS = {
-    "to_thread": partial(asyncio.to_thread, LONGER_THAN_SILENCE),
-    "thread of anyio": partial(anyio.to_thread.run_sync, LONGER_THAN_SILENCE),
+    "to_thread": partial(asyncio.to_thread, work),
+    "thread of anyio": partial(anyio.to_thread.run_sync, work),
     "process of anyio": partial(anyio.run_process, PROGRAM),
     **{way.__name__: way for way in (own_pool, sqlite, sqlalchemy, program, shell)},
 }
@@ -96,7 +101,7 @@ async def test_a_server_does_not_hold_the_clock(ff, monkeypatch, then_s: int, ch
     closing = asyncio.ensure_future(server.communicate(b""))
     closing.add_done_callback(lambda _: ended.set())
     server.stdin.close()
-    await asyncio.to_thread(ended.wait)
+    await asyncio.to_thread(ended.wait)  # outside of a task, only a thread holds the clock
 
 
 @app.task
