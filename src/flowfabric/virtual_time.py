@@ -125,7 +125,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._in_threads = -1_000_000
 
     def run_in_executor(self, executor: Any, func: Callable[..., Value], *args: Any) -> asyncio.Future[Value]:  # pyright: ignore[reportIncompatibleMethodOverride] -- the same, without a type for each argument
-        """Run a function in a thread, as `asyncio.to_thread` does."""
+        """Run a function in a thread, as `asyncio.to_thread` does. This holds however asyncio makes the future."""
         future = super().run_in_executor(executor, func, *args)
         self.note_work(future, takes_time=True)
         return future
@@ -149,9 +149,10 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return self._note_child(*await super().subprocess_shell(*positional, **options))
 
     def _note_child(self, child: asyncio.SubprocessTransport, protocol: Any) -> tuple[Any, Any]:
-        self._outside[lambda: child.get_returncode() is not None or not self.has_handlers()] = (
-            time.monotonic()
-        )
+        def is_over() -> bool:
+            return child.get_returncode() is not None or not self.has_handlers()
+
+        self._outside[is_over] = time.monotonic()
         return child, protocol
 
     def _has_outside_work(self) -> bool:

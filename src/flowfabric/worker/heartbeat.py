@@ -111,7 +111,7 @@ class LeaseKeeper:
         if stores_factory is None:
             raise Misuse(
                 "these stores belong to one event loop, and leases are renewed in another: pass stores_factory=, "
-                "which opens the same again, for example `async def factory(): return HttpStores(url, token=token)`"
+                "a function that opens the same again"
             )
         self._shared = stores
         self._factory = stores_factory
