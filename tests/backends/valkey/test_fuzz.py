@@ -256,9 +256,13 @@ def test_every_call_is_answered_whatever_others_have_written(alone: Store) -> No
 
 def test_claims_that_wait_are_carried_out_by_any_call(alone: Store) -> None:
     """Whatever is said of claims that wait and of new work, leasing the one to the other never fails half-way."""
-    before = alone.listener.heard
-    _fuzz(alone, sorted(QUIETLY), 40 * EXAMPLES, epoch=1_000)
-    assert alone.listener.heard - before > 40 * EXAMPLES
+    enough = alone.listener.heard + 40 * EXAMPLES
+    # The partitions of the store's runs are random, and decide how many vectors lead to a lease.
+    for vectors in (40, 160, 640):
+        _fuzz(alone, sorted(QUIETLY), vectors * EXAMPLES, epoch=1_000)
+        if alone.listener.heard > enough:
+            break
+    assert alone.listener.heard > enough
 
 
 @pytest.mark.parametrize("name", NAMES)
