@@ -74,40 +74,25 @@ def test_dev_on_a_server_of_its_own(tmp_path: Path, beside: str) -> None:
             4, True,
         )  # fmt: skip
         assert "another folder" in other.stderr
+        # Ctrl-C reaches the dev alone: a running task finishes on a store that is still there.
+        run = answer("submit", "sleep", "-i", '{"seconds": 1}', cwd=tmp_path)["execution_id"]
+        wait_until(lambda: answer("describe", run, cwd=tmp_path)["public_state"] == "active", "its start")
         assert first.stop() == 0
     wait_gone([pid])
     with dev(tmp_path, "--store", beside):
-        assert len(answer("list", cwd=tmp_path)["executions"]) == 1
+        assert len(answer("list", cwd=tmp_path)["executions"]) == 2
+        assert answer("wait", run, cwd=tmp_path)["result"] == "awake"
 
 
-def test_running_tasks_finish_before_the_server_ends(tmp_path: Path, beside: str) -> None:
-    """Ctrl-C reaches the dev alone: what runs is finished on a store that is still there."""
-    with dev(tmp_path, "--store", beside) as found:
-        made = answer("submit", "sleep", "-i", '{"seconds": 1}', cwd=tmp_path)
-        wait_until(
-            lambda: answer("describe", made["execution_id"], cwd=tmp_path)["public_state"] == "active",
-            "its start",
-        )
-        assert found.stop() == 0
-    with dev(tmp_path, "--store", beside):
-        assert answer("wait", made["execution_id"], cwd=tmp_path)["result"] == "awake"
-
-
-def test_a_killed_dev_takes_its_server_along(tmp_path: Path, beside: str) -> None:
-    """When the dev is killed its server is, and the next dev finds what the server had acknowledged."""
+def test_kills_of_the_dev_and_of_its_server(tmp_path: Path, beside: str) -> None:
+    """A killed dev takes its server along. A killed server is started again. Both keep the acknowledged runs."""
     with dev(tmp_path, "--store", beside) as found:
         pid = server_of(found)
         answer("submit", "greet", "-i", '{"name": "x"}', "--wait", cwd=tmp_path)
         found.process.send_signal(signal.SIGKILL)
         wait_gone([pid])
-    with dev(tmp_path, "--store", beside):
-        assert len(answer("list", cwd=tmp_path)["executions"]) == 1
-
-
-def test_a_server_that_dies_is_started_again(tmp_path: Path, beside: str) -> None:
-    """The dev says so and goes on with what was stored."""
     with dev(tmp_path, "--store", beside) as found:
-        answer("submit", "greet", "-i", '{"name": "x"}', "--wait", cwd=tmp_path)
+        answer("submit", "greet", "-i", '{"name": "y"}', "--wait", cwd=tmp_path)
         os.kill(server_of(found), signal.SIGKILL)
         log = found.folder / "dev.log"
         wait_until(
@@ -115,9 +100,9 @@ def test_a_server_that_dies_is_started_again(tmp_path: Path, beside: str) -> Non
         )
         wait_until(lambda: flowfabric("list", cwd=tmp_path).returncode == 0, "an answer from the store")
         assert (
-            answer("submit", "greet", "-i", '{"name": "y"}', "--wait", cwd=tmp_path)["result"] == "greeted y"
+            answer("submit", "greet", "-i", '{"name": "z"}', "--wait", cwd=tmp_path)["result"] == "greeted z"
         )
-        assert len(answer("list", cwd=tmp_path)["executions"]) == 2
+        assert len(answer("list", cwd=tmp_path)["executions"]) == 3
         assert found.stop() == 0
 
 

@@ -17,6 +17,10 @@ OTHERS = [ROOT / "CHANGELOG.md", ROOT / "SECURITY.md", *sorted((ROOT / "examples
 """Pages that are not part of the manual, and hold no examples that tests run."""
 
 
+def read_reference(name: str) -> str:
+    return (ROOT / "docs" / "reference" / f"{name}.md").read_text(encoding="utf-8")
+
+
 def test_generated_pages_are_current() -> None:
     """The pages that follow from the code are what the code says now: otherwise `make docs`."""
     stale = [
@@ -29,8 +33,7 @@ def test_generated_pages_are_current() -> None:
 
 def test_every_code_and_operation_is_described() -> None:
     """Each error code and operation has its row, each operation has a sentence."""
-    errors_page = generator().errors_page()
-    operations_page = generator().operations_page()
+    errors_page, operations_page = read_reference("errors"), read_reference("operations")
     assert all(f"| `{code}` |" in errors_page for code in BY_CODE)
     assert all(f"### `{name}`" in operations_page for name in OPERATIONS)
     assert all(operation.summary.endswith(".") for operation in OPERATIONS.values())
@@ -38,13 +41,13 @@ def test_every_code_and_operation_is_described() -> None:
 
 def test_every_field_says_its_type() -> None:
     """No field of a command or record is described as something without a name."""
-    fields = [line for line in generator().operations_page().splitlines() if line.startswith("| `")]
+    fields = [line for line in read_reference("operations").splitlines() if line.startswith("| `")]
     assert not [line for line in fields if "<class" in line or "typing." in line]
 
 
 def test_every_public_function_says_what_it_does() -> None:
     """Each signature of the Python interface is followed by a sentence."""
-    page = (ROOT / "docs" / "reference" / "python.md").read_text(encoding="utf-8")
+    page = read_reference("python")
     assert "\n### `connect`\n" in page
     assert not re.findall(r"```py\n([^`]+)\n```\n\n(?![A-Z`\[])", page)
 

@@ -47,12 +47,13 @@ PUBLISHED = {
 Labels = dict[str, str]
 
 
-async def scrape(site: Site) -> dict[str, list[tuple[Labels, float]]]:
-    """Read every sample by its name."""
+async def scrape(site: Site, prefix: str = "") -> dict[str, list[tuple[Labels, float]]]:
+    """Read samples by their names. A prefix saves time: earlier tests of the process leave thousands."""
     reply = await site.get("/metrics")
     assert reply.headers["content-type"] == "text/plain; version=0.0.4; charset=utf-8"
     found: dict[str, list[tuple[Labels, float]]] = {}
-    for family in text_string_to_metric_families(reply.body.decode()):
+    lines = [line for line in reply.body.decode().split("\n") if line.startswith(prefix)]
+    for family in text_string_to_metric_families("\n".join(lines)):
         for sample in family.samples:
             found.setdefault(sample.name, []).append((sample.labels, sample.value))
     return found
@@ -60,7 +61,7 @@ async def scrape(site: Site) -> dict[str, list[tuple[Labels, float]]]:
 
 async def value(site: Site, name: str, **labels: str) -> float:
     """Read one sample; 0 while there is none."""
-    return value_of(await scrape(site), name, **labels)
+    return value_of(await scrape(site, name), name, **labels)
 
 
 def value_of(samples: dict[str, list[tuple[Labels, float]]], name: str, **labels: str) -> float:
@@ -211,7 +212,7 @@ async def test_a_store_that_is_slow_or_away(site: Site, monkeypatch: pytest.Monk
     await up(site, 1)
     with monkeypatch.context() as slow:
         slow.setattr(site.backend.execution, "count", never)
-        while "ff_executions" in await scrape(site):
+        while "ff_executions" in await scrape(site, "ff_executions"):
             pass
         assert await value(site, "ff_store_up") == 1
     monkeypatch.setattr(site.backend, "ping", away)
