@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
 from typing import Any, TypeVar
+
+from flowfabric.blocks import async_block
 
 Value = TypeVar("Value")
 
@@ -14,7 +15,7 @@ if sys.version_info >= (3, 11, 3):
     within = asyncio.timeout
 else:
 
-    @asynccontextmanager
+    @async_block
     async def within(seconds: float | None) -> AsyncGenerator[asyncio.Timeout]:
         """Raise `TimeoutError` when the block takes longer than this; None is no limit.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from datetime import UTC, datetime, timedelta
+from enum import Enum
 from typing import Any, cast
 
 import pytest
@@ -120,6 +121,10 @@ async def misuses(ctx: Context, how: str) -> None:
     match how:
         case "type":
             await ctx.stream(1, type="")
+        case "enum":
+            await ctx.stream(1, type=cast("Any", Enum("Event", "TOKEN").TOKEN))
+        case "content_type" | "correlation_id":
+            await ctx.stream(b"x", **{how: [5]})
         case "large":
             await ctx.stream(b"x" * 65_537)
         case "ttl":
@@ -273,6 +278,9 @@ async def test_summary_frames_add_up_to_a_document(backend: Backend, rig: Rig) -
     ("how", "part"),
     [
         ("type", "InvalidFrameType"),
+        ("enum", "the type of a frame is text, not <Event.TOKEN: 1>"),
+        ("content_type", "content_type must be text"),
+        ("correlation_id", "correlation_id must be text"),
         ("large", "at most 65,536 bytes"),
         ("ttl", "best_effort"),
         ("mode", "one of durable, summary, best_effort"),

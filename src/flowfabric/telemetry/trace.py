@@ -13,7 +13,6 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Final, Literal
 
 from opentelemetry import trace
-from opentelemetry.context import Context
 from opentelemetry.trace import Span, SpanKind, Status, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
@@ -63,7 +62,9 @@ def span(
     """
     if not is_on():
         return _OFF
-    return _CurrentSpan(name, _KINDS[role], parent, attributes, harmless)
+    context = None if parent is None else _PROPAGATOR.extract({_FIELD: parent})
+    opened = trace.get_tracer(_NAME).start_span(name, context, _KINDS[role], attributes)
+    return _CurrentSpan(opened, harmless)
 
 
 def continue_trace(traceparent: str | None) -> AbstractContextManager[object]:
@@ -73,7 +74,7 @@ def continue_trace(traceparent: str | None) -> AbstractContextManager[object]:
     global _is_continued  # noqa: PLW0603 -- a hint that saves every other process a look
     _is_continued = True
     caller = trace.get_current_span(_PROPAGATOR.extract({_FIELD: traceparent}))
-    return trace.use_span(caller, record_exception=False, set_status_on_exception=False)
+    return _CurrentSpan(caller)
 
 
 def tell(
@@ -106,24 +107,11 @@ def current_traceparent() -> str | None:
 
 
 class _CurrentSpan(AbstractContextManager["Span | None"]):
-    """One span while it is the current one."""
+    """One span while it is the current one. OpenTelemetry sees no exception: it cannot pass a frozen one on."""
 
-    def __init__(
-        self,
-        name: str,
-        kind: SpanKind,
-        parent: str | None,
-        attributes: Mapping[str, Attribute] | None,
-        harmless: tuple[type[BaseException], ...],
-    ) -> None:
-        self._harmless = harmless
-        context: Context | None = None
-        if parent is not None:
-            context = _PROPAGATOR.extract({_FIELD: parent})
-        self._span = trace.get_tracer(_NAME).start_span(name, context, kind, attributes)
-        self._current = trace.use_span(
-            self._span, end_on_exit=True, record_exception=False, set_status_on_exception=False
-        )
+    def __init__(self, opened: Span, harmless: tuple[type[BaseException], ...] = ()) -> None:
+        self._span, self._harmless = opened, harmless
+        self._current = trace.use_span(opened, end_on_exit=True)
 
     def __enter__(self) -> Span:
         self._current.__enter__()
