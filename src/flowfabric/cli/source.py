@@ -97,11 +97,11 @@ def _files_of_error(error: BaseException) -> Iterator[Path]:
 
 def _file_of(module: ModuleType) -> Path | None:
     file: Any = getattr(module, "__file__", None)
-    return _resolved(file) if isinstance(file, str) else None
+    return _resolve_path(file) if isinstance(file, str) else None
 
 
 @cache  # each reload looks at all modules twice, and an app may have imported many thousands
-def _resolved(file: str) -> Path:
+def _resolve_path(file: str) -> Path:
     return Path(file).resolve()
 
 

@@ -22,7 +22,7 @@ GIVEN_UP: Final[WeakSet[Any]] = WeakSet()
 
 def note_branch(task: Task, coroutine: object) -> None:
     """Note the coroutines that a new branch holds. The loop's task factory may have wrapped its own."""
-    held = [*_find_held(coroutine), *(() if task.get_coro() is coroutine else _unstarted([coroutine]))]
+    held = [*_find_held(coroutine), *(() if task.get_coro() is coroutine else _find_unstarted([coroutine]))]
     if held:
         BY_BRANCH[task] = held
         task.add_done_callback(_end_branch)
@@ -59,7 +59,7 @@ def _find_held(holder: object) -> list[Any]:
     while waiting:
         frame = getattr(waiting.pop(), "cr_frame", None)
         for value in frame.f_locals.values() if frame is not None else ():
-            new = [each for each in _unstarted(_items_of(value)) if each not in found]
+            new = [each for each in _find_unstarted(_items_of(value)) if each not in found]
             found.update(dict.fromkeys(new))
             waiting += new
     return [*found]
@@ -72,6 +72,6 @@ def _items_of(value: Any) -> Collection[Any]:
     return items if len(items) <= ITEMS_MAX or type(next(iter(items))) is CoroutineType else ()
 
 
-def _unstarted(values: Collection[Any]) -> list[Any]:
+def _find_unstarted(values: Collection[Any]) -> list[Any]:
     coroutines: list[Any] = [each for each in values if type(each) is CoroutineType]
     return [each for each in coroutines if inspect.getcoroutinestate(each) == inspect.CORO_CREATED]
