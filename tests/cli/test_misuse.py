@@ -188,7 +188,7 @@ def test_output_that_cannot_be_written_is_told(tmp_path: Path) -> None:
     assert (done.returncode, "cannot write" in done.stderr, "make room" in done.stderr) == (3, True, True)
 
 
-@pytest.mark.parametrize("closed", [">&-", "2>&-", ">&- 2>&-"])
+@pytest.mark.parametrize("closed", [">&-", "2>&-", "<&- >&- 2>&-"])
 def test_outputs_may_be_closed(tmp_path: Path, closed: str) -> None:
     """A process that is started with its outputs closed does what it was told and exits with its status."""
     for arguments, status in ((("version",), 0), (("list", "--store", "sqlite:///none.db"), 2)):
@@ -197,6 +197,38 @@ def test_outputs_may_be_closed(tmp_path: Path, closed: str) -> None:
             check=False, capture_output=True, text=True, cwd=tmp_path, env=environment(),
         )  # fmt: skip
         assert (done.returncode, "internal" in done.stderr) == (status, False)
+
+
+PRINTING = """
+import flowfabric
+
+app = flowfabric.App()
+
+@app.task(retries=0)
+def here() -> None:
+    print("größe \\udcff", flush=True)
+
+@app.task(retries=0, process=True)
+def apart() -> None:
+    here.function()
+"""
+
+
+@pytest.mark.parametrize("rest", ["<&- >&- 2>&-", "--processes 2 >/dev/null"])
+def test_a_print_fails_no_task(tmp_path: Path, rest: str) -> None:
+    """Each process of a worker can print any text, also with closed outputs or a narrow encoding."""
+    (tmp_path / "app.py").write_text(PRINTING, encoding="utf-8")
+    store = {"FLOWFABRIC_URL": f"sqlite:///{tmp_path}/store.db", "PYTHONIOENCODING": "ascii"}
+    assert flowfabric("migrate", variables=store).returncode == 0
+    command = ["/bin/sh", "-c", f'exec "$0" -m flowfabric worker app.py {rest}', sys.executable]
+    with subprocess.Popen(command, cwd=tmp_path, env=environment(store)) as worker:
+        try:
+            for task in ("here", "apart"):
+                done = flowfabric("submit", task, "--wait", variables=store)
+                assert done.returncode == 0, done.stderr
+        finally:
+            worker.terminate()
+    assert worker.returncode == 0
 
 
 def test_a_backup_needs_a_folder(tmp_path: Path) -> None:

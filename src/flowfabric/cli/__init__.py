@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import atexit
 import gc
-import io
 import os
 import sys
 from collections.abc import Sequence
 from typing import Final
 
 from flowfabric import garbage
+from flowfabric.outputs import prepare_outputs
 
 INTERRUPTED: Final = 130
 """The exit status after Ctrl-C, as shells have it."""
@@ -27,7 +27,7 @@ OUTPUT_CLOSED: Final = 141
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command line and exit with its status; `arguments` default to those of the process."""
-    _prepare_outputs()
+    prepare_outputs()
     words = [*(sys.argv[1:] if arguments is None else arguments)]
     try:
         if (not words or words in HELP) and "_FLOWFABRIC_COMPLETE" not in os.environ:
@@ -58,19 +58,6 @@ def _collect_less() -> None:
     """Spare the garbage collector its passes over freshly imported modules, at the start and at the exit."""
     gc.set_threshold(garbage.YOUNG_MAX, *gc.get_threshold()[1:])
     atexit.register(gc.freeze)
-
-
-def _prepare_outputs() -> None:
-    """Keep closed outputs and narrow encodings from failing a command.
-
-    A process whose outputs were closed (`>&-`) gets some to write to; what an encoding lacks is written as an escape.
-    """
-    for name in ("stdout", "stderr"):
-        stream = getattr(sys, name)
-        if stream is None:
-            setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_WRONLY), "w", encoding="utf-8"))
-        elif isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="backslashreplace")
 
 
 __all__ = ["main"]
