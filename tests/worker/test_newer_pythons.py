@@ -4,6 +4,8 @@ This file has no `from __future__ import annotations`: since Python 3.14 annotat
 """
 
 import asyncio
+import os
+import subprocess
 import sys
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
@@ -155,3 +157,29 @@ if sys.version_info >= (3, 14):
 
     async def test_a_test_with_such_a_name(ff: Decimal) -> None:
         assert await ff.client.now_ms()
+
+
+STARTS_A_WORKER = """
+import asyncio, flowfabric
+from flowfabric.worker import Worker
+
+app = flowfabric.App()
+app.task(name="nothing")(lambda: None)
+
+async def main():
+    async with flowfabric.connect("sqlite:///:memory:") as ff, Worker(ff.stores, app):
+        pass
+
+asyncio.run(main())
+"""
+
+
+@since(14)
+@pytest.mark.parametrize("inherits", [0, 1])
+def test_a_worker_warns_if_threads_inherit_the_context(inherits: int) -> None:
+    """Free-threaded Pythons do by default."""
+    variables = os.environ | {"PYTHON_THREAD_INHERIT_CONTEXT": str(inherits)}
+    done = subprocess.run(
+        [sys.executable, "-c", STARTS_A_WORKER], env=variables, capture_output=True, text=True, check=True
+    )
+    assert ("set PYTHON_THREAD_INHERIT_CONTEXT=0" in done.stdout + done.stderr) == bool(inherits)

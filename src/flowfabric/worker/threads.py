@@ -18,7 +18,10 @@ from contextlib import suppress
 from typing import Any, Final, Generic, NamedTuple, NoReturn, TypeVar
 
 from flowfabric.deadlines import drop_error
+from flowfabric.telemetry import log
 from flowfabric.virtual_time import note_work
+
+_LOG: Final = log.get_logger("flowfabric.worker")
 
 Value = TypeVar("Value")
 _Job = tuple[contextvars.Context, Callable[[], Any], asyncio.AbstractEventLoop, "asyncio.Future[Outcome]"]
@@ -120,6 +123,16 @@ class StepThread(Generic[Value]):
             raise RuntimeError("the function raised StopIteration") from error
         except (SystemExit, KeyboardInterrupt) as error:  # asyncio would end the event loop
             raise BaseExceptionGroup("the function exits", [error]) from None
+
+
+def warn_if_threads_inherit() -> None:
+    """Warn if new threads copy the current context: a pool's thread then stays in the run that first used it."""
+    if getattr(sys.flags, "thread_inherit_context", False):
+        _LOG.warning(
+            "threads_inherit_context",
+            hint="in a thread of a pool, current_context() and print can belong to another run: "
+            "set PYTHON_THREAD_INHERIT_CONTEXT=0",
+        )
 
 
 def _deliver(done: asyncio.Future[Outcome], outcome: Outcome) -> None:
