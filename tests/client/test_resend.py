@@ -532,8 +532,8 @@ async def test_a_result_is_not_waited_for_longer_than_asked(
     monkeypatch.setattr("flowfabric.client.run.ANSWER_WITHIN_S", 0.1)
     submitted = await Client(connect()).submit("count")
     proxy.cut("/result", Cut.SILENCE, times=1_000)
-    with pytest.raises(ResultTimeout):
-        await asyncio.wait_for(submitted.result(timeout="50ms"), 5)
+    with pytest.raises(ResultTimeout, match=r"within 0\.05 s"):
+        await asyncio.wait_for(submitted.result(timeout=0.05), 5)
 
 
 async def test_closing_ends_waiting_calls(proxy: CuttingProxy, connect: Connect) -> None:

@@ -34,6 +34,11 @@ def milliseconds(value: Duration, field: str) -> int:
     return round(length)
 
 
+def format_duration(value: Duration | None) -> str:
+    """Return a length of time as it was given, for a message. A number gets its unit."""
+    return f"{value:g} s" if isinstance(value, int | float) else str(value)
+
+
 def _parse(text: str, field: str) -> float:
     length = text_ms(text)
     if length is None:
