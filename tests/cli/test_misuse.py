@@ -200,6 +200,7 @@ def test_outputs_may_be_closed(tmp_path: Path, closed: str) -> None:
 
 
 PRINTING = """
+import sys
 import flowfabric
 
 app = flowfabric.App()
@@ -207,6 +208,7 @@ app = flowfabric.App()
 @app.task(retries=0)
 def here() -> None:
     print("größe \\udcff", flush=True)
+    print("to the other output", file=sys.stderr)
 
 @app.task(retries=0, process=True)
 def apart() -> None:
@@ -214,9 +216,9 @@ def apart() -> None:
 """
 
 
-@pytest.mark.parametrize("rest", ["<&- >&- 2>&-", "--processes 2 >/dev/null"])
+@pytest.mark.parametrize("rest", ["<&- >&- 2>&-", "--processes 2 >/dev/full 2>&1"])
 def test_a_print_fails_no_task(tmp_path: Path, rest: str) -> None:
-    """Each process of a worker can print any text, also with closed outputs or a narrow encoding."""
+    """Each process of a worker can print any text, also with closed outputs, a full disk or a narrow encoding."""
     (tmp_path / "app.py").write_text(PRINTING, encoding="utf-8")
     store = {"FLOWFABRIC_URL": f"sqlite:///{tmp_path}/store.db", "PYTHONIOENCODING": "ascii"}
     assert flowfabric("migrate", variables=store).returncode == 0
