@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -76,7 +77,8 @@ async def test_an_open_store_takes_the_new_password(kind: str, tmp_path: Path) -
     secret.chmod(0o600)
     async with STORES[kind](tmp_path / "server") as (url, change):
         await change("first")
-        backend = await backends.connect(f"{url}?password_file={secret}")
+        with contextlib.chdir(tmp_path):  # a task may change the working directory later
+            backend = await backends.connect(f"{url}?password_file={secret.name}")
         try:
             await _works(backend)
             await change("second")

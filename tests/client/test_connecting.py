@@ -51,8 +51,10 @@ async def test_a_new_token_counts_without_a_restart(
     file = tmp_path / "token"
     file.write_text("another token altogether\n")
     file.chmod(0o600)
-    monkeypatch.setenv("FLOWFABRIC_TOKEN_FILE", str(file))
+    monkeypatch.setenv("FLOWFABRIC_TOKEN_FILE", file.name)
+    monkeypatch.chdir(tmp_path)
     async with flowfabric.connect(guarded.url) as ff:
+        monkeypatch.chdir("/")  # as a task may do
         with pytest.raises(Unauthorized):
             await ff.submit("count")
         file.write_text(f"{guarded.token}\n")

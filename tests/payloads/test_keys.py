@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from base64 import b64encode
 from pathlib import Path
@@ -63,7 +64,8 @@ def test_a_file_with_a_mistake_names_it_and_quotes_no_key(tmp_path: Path, text: 
 
 def test_a_new_file_counts_at_once_and_a_broken_one_not(tmp_path: Path) -> None:
     path = saved(tmp_path / "keys", ONE.encode())
-    keys = Keys(path)
+    with contextlib.chdir(tmp_path):  # a task may change the working directory later
+        keys = Keys(Path(path.name))
     keys.note("a run", "one")
     saved(path, f"{TWO}\n{ONE}".encode())
     assert (keys.of(None).name, keys.of("a run").name) == ("two", "one"), "a run under way keeps its key"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -216,7 +217,8 @@ def test_a_file_that_changes_counts(tmp_path: Path, caplog: pytest.LogCaptureFix
     path.touch(mode=0o600)
     path.write_text(f"{SECRET}1\n")
     now = [0.0]
-    tokens = Tokens([f"{SECRET}1"], path, lambda: now[0])
+    with contextlib.chdir(tmp_path):  # a task of `dev` may change the working directory later
+        tokens = Tokens([f"{SECRET}1"], Path(path.name), lambda: now[0])
     path.write_text(f"# a comment\nann:read:{SECRET}22\n")
     now[0] += 2
     assert tokens.find(f"{SECRET}1") is None and tokens.find(f"{SECRET}22") is not None

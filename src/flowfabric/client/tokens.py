@@ -30,7 +30,7 @@ class Token:
 
     def __init__(self, given: str | Path) -> None:
         """Read the token. Raises: Misuse when it, or its file, cannot be used."""
-        self._file: Final = given if isinstance(given, Path) else None
+        self._file: Final = given.absolute() if isinstance(given, Path) else None
         self._seen = stamp_of(self._file) if self._file is not None else None
         self._header = _header(given if isinstance(given, str) else read_secret("token", given))
 

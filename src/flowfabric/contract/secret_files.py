@@ -55,6 +55,11 @@ def read_secret(where: str, path: Path) -> str:
     return secret
 
 
+def anchor(path: str) -> str:
+    """Return the path of a file that is read again later: a task may change the working directory. Empty stays so."""
+    return path and str(Path(path).absolute())
+
+
 def stamp_of(path: Path) -> tuple[int, ...] | None:
     """Return what changes with a file, or with its permissions; None when there is none."""
     try:

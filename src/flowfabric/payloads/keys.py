@@ -70,7 +70,7 @@ class Keys:
         """Raises: `Misuse` when the library is missing, or the file has no keys."""
         if find_spec("cryptography") is None:
             raise Misuse("encrypted payloads need a library: pip install 'flowfabric[encryption]'")
-        self._path: Path = path
+        self._path: Path = path.absolute()
         self._stamp: object = None
         self._keys: dict[str, Key] = {}
         self._of_runs: WeakValueDictionary[str, KeyOfRun] = WeakValueDictionary()

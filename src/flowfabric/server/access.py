@@ -128,7 +128,7 @@ class Tokens:
     def __init__(
         self, entries: Sequence[str], file: Path | None, clock: Callable[[], float] = monotonic
     ) -> None:
-        self._file: Final = file
+        self._file: Final = file and file.absolute()
         self._clock: Final = clock
         self._looked_at = clock()
         self._seen = stamp_of(file) if file is not None else None

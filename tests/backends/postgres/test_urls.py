@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 import ssl
 import threading
@@ -138,6 +139,16 @@ async def test_a_server_that_speaks_tls(
             if "verify" in options:
                 return
         store = await backends.connect(url)
+        await store.ping()
+        await store.close()
+
+
+async def test_a_relative_authority_is_found_from_another_working_directory(node, certificates):
+    async with terminated(node.port, certificates) as port:
+        url = node.url.replace(f":{node.port}/", f":{port}/")
+        with contextlib.chdir(certificates):
+            store = await backends.connect(f"{url}?sslmode=verify-full&sslrootcert=ca.pem")
+        node.drop_connections()
         await store.ping()
         await store.close()
 

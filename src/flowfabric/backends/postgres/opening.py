@@ -30,7 +30,7 @@ from flowfabric.backends.upgraded import tell_upgraded
 from flowfabric.backends.urls import PASSWORD_FILE, public_url
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.ids import PartitionCounts
-from flowfabric.contract.secret_files import read_secret
+from flowfabric.contract.secret_files import anchor, read_secret
 from flowfabric.contract.states import Durability
 from flowfabric.deadlines import within
 from flowfabric.telemetry import log
@@ -188,7 +188,7 @@ def _password_file(path: str | None, url: str) -> str:
             "the URL holds a password and names a file with one (password_file): leave one of them out"
         )
     read_secret(PASSWORD_FILE, Path(path))
-    return path
+    return anchor(path)
 
 
 def _durability(text: str | None) -> Durability | None:

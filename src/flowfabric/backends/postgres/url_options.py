@@ -14,6 +14,7 @@ import msgspec
 from asyncpg import connect_utils  # pyright: ignore[reportMissingTypeStubs] -- it comes without
 
 from flowfabric.contract.errors import Misuse
+from flowfabric.contract.secret_files import anchor
 
 CONNECT_TIMEOUT_S: Final = 10.0
 CONNECT_TIMEOUT_MAX_S: Final = 600
@@ -136,8 +137,10 @@ def _read_trust(driver: dict[str, str], channel_binding: str) -> bool:
         driver.setdefault("sslrootcert", _SYSTEM)
     for name in _FILES:
         path = driver.get(name)
-        if path is not None and (name, path) != ("sslrootcert", _SYSTEM) and not _is_readable(path):
-            raise Misuse(f"the URL's option {name} names no file that can be read: {path}")
+        if path is not None and (name, path) != ("sslrootcert", _SYSTEM):
+            if not _is_readable(path):
+                raise Misuse(f"the URL's option {name} names no file that can be read: {path}")
+            driver[name] = anchor(path)
     if driver.get("sslrootcert") != _SYSTEM:
         return False
     if others := sorted(_SYSTEM_ALONE & driver.keys()):

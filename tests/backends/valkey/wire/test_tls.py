@@ -87,7 +87,8 @@ async def test_a_new_authority_counts_without_a_restart(
     trusted = tmp_path / "ca.pem"
     trusted.write_bytes((certificates / "ca.pem").read_bytes())
     with terminating(server, certificates, "here") as place:
-        client = await connects(f"valkeys://{place}?ca={trusted}")
+        with contextlib.chdir(tmp_path):  # a task may change the working directory later
+            client = await connects(f"valkeys://{place}?ca={trusted.name}")
         trusted.write_bytes((certificates / "client.pem").read_bytes())
         server.call("CLIENT", "KILL", "TYPE", "NORMAL")
         with pytest.raises(Unavailable):

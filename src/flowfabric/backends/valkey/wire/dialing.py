@@ -22,7 +22,7 @@ from flowfabric.backends.valkey.wire.address import Address, Endpoint, Tls
 from flowfabric.backends.valkey.wire.connection import Connection, ConnectionLost, Group
 from flowfabric.backends.valkey.wire.protocol import Answer, Command, ServerError, encode, text
 from flowfabric.contract.errors import Misuse, Unavailable
-from flowfabric.contract.secret_files import read_secret, stamp_of
+from flowfabric.contract.secret_files import anchor, read_secret, stamp_of
 from flowfabric.deadlines import within
 
 DIAL_TIMEOUT_S: Final = 5.0
@@ -53,7 +53,7 @@ class Dialer:
     """Opens connections to any server of one address with its credentials, database and TLS settings."""
 
     def __init__(self, address: Address) -> None:
-        self._address: Address = address
+        self._address: Address = _anchor_files(address)
         self._tls: ssl.SSLContext | None = _tls_context(address.tls) if address.tls else None
         self._tls_seen = _look(address.tls)
         self._was_let_in = False
@@ -157,6 +157,13 @@ class Dialer:
         commands.append(("CLIENT", "SETINFO", "LIB-NAME", CLIENT_NAME))
         commands.append(("INFO", "server"))
         return commands
+
+
+def _anchor_files(address: Address) -> Address:
+    tls = address.tls
+    if tls is not None:
+        tls = msgspec.structs.replace(tls, ca=anchor(tls.ca), cert=anchor(tls.cert), key=anchor(tls.key))
+    return msgspec.structs.replace(address, tls=tls, password_file=anchor(address.password_file))
 
 
 def _look(tls: Tls | None) -> list[tuple[int, ...] | None]:
