@@ -52,6 +52,36 @@ def test_dev_reloads_and_lets_running_attempts_finish(tmp_path: Path) -> None:
         assert (new["result"], old["result"], old["attempt_index"]) == ("saluted x", "awake", 0)
 
 
+WANDERING = """
+import os, tempfile
+
+@app.task(retries=0)
+def wander() -> str:
+    before = os.getcwd()
+    with tempfile.TemporaryDirectory() as folder:
+        os.chdir(folder)
+    return before
+
+@app.task(process=True, retries=0)
+def apart() -> str:
+    return wander.function()
+"""
+
+
+def test_a_task_may_leave_and_remove_the_working_directory(tmp_path: Path) -> None:
+    """Attempts in processes of their own, and a reloaded app, begin in the worker's folder all the same."""
+    program = APP + WANDERING
+    with dev(tmp_path, app=program) as found:
+        for task in ("wander", "apart"):
+            assert answer("submit", task, "--wait", cwd=tmp_path)["result"] == str(tmp_path)
+        assert flowfabric("submit", "refuse", "--wait", cwd=tmp_path).returncode == 1
+        wait_until(lambda: "no, thank you" in log_of(found), "the line of the failure")
+        (tmp_path / "app.py").write_text(program.replace("greeted", "met"), encoding="utf-8")
+        wait_until(lambda: "reloaded" in log_of(found), "the reload")
+        assert answer("submit", "wander", "--wait", cwd=tmp_path)["result"] == str(tmp_path)
+        assert found.stop() == 0
+
+
 def test_dev_survives_an_app_that_does_not_load(tmp_path: Path) -> None:
     """An app saved with a mistake is reported with its place, and what was loaded before goes on."""
     with dev(tmp_path) as found:

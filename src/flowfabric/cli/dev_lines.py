@@ -71,7 +71,10 @@ def _audit_text(event: MutableMapping[str, Any]) -> str:
 
 def _place_in(traceback: str) -> str:
     """Return the last place in the program's own folder."""
-    here = str(Path.cwd())
+    try:
+        here = str(Path.cwd())
+    except OSError:  # a task has removed it
+        return ""
     own = [(file, line) for file, line in _PLACE.findall(traceback) if file.startswith(here)]
     return f" ({Path(own[-1][0]).name}:{own[-1][1]})" if own else ""
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import os
 import sys
 import traceback
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from types import ModuleType
@@ -31,6 +33,7 @@ class AppSource:
         from flowfabric.worker.loading import is_file, split_reference
 
         self.reference: str = reference
+        self._folder: Path = Path.cwd()
         place, _ = split_reference(reference)
         self._file: Path | None = Path(place).resolve() if is_file(place) else None
         self._module: str = self._file.stem if self._file is not None else place
@@ -56,6 +59,8 @@ class AppSource:
                 folder, _, own = name.rpartition(".")
                 if folder in sys.modules:
                     vars(sys.modules[folder]).pop(own, None)
+        with suppress(OSError):
+            os.chdir(self._folder)  # a task may have left it
         importlib.invalidate_caches()
         try:
             return load_app(self.reference)

@@ -29,6 +29,8 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
 
     app: str | None = None
     """The app as the command line names it; None: by the module of each task."""
+    folder: str | None = None
+    """The working directory of each attempt. Other tasks may have changed the worker's, or removed it."""
     log_level: log.Level | None = None
     """None leaves logging to the program."""
     log_format: log.Format = "auto"
