@@ -27,7 +27,7 @@ from pydantic_ai.models import Model, ModelRequestContext
 from pydantic_ai.run import AgentRunResult
 from pydantic_ai.tools import AgentDepsT, DeferredToolRequests, DeferredToolResults, RunContext, ToolDenied
 
-from flowfabric.client.durations import Duration, format_duration
+from flowfabric.client.durations import Duration
 from flowfabric.contract import limits
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE
@@ -295,4 +295,4 @@ class OutsideAnswer(ExternalEventWaiter):
         try:
             return (await callback.wait()).value
         except SignalTimeout:
-            raise ExternalEventError(f"nobody has answered within {format_duration(timeout)}") from None
+            raise ExternalEventError(f"nobody has answered within {timeout}") from None
