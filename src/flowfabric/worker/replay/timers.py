@@ -28,6 +28,7 @@ _TRANSPARENT_MODULES: Final = {
     *_TIMER_MODULES,
     "asyncio.taskgroups",
     "contextlib",
+    "flowfabric.blocks",
     "flowfabric.testing.stand_ins",
 }
 """Modules that set timers on behalf of their caller."""
