@@ -57,5 +57,7 @@ def end_workers(load: Load, folder: Path, workers: list[Target]) -> None:
     """End workers that must have survived until now, and take what they wrote down."""
     for worker in workers:
         worker.kill()
-        assert '"level": "error"' not in worker.log(), worker.log()
+        errors = [line for line in worker.log().splitlines() if '"level": "error"' in line]
+        # asyncpg leaves this error in a future of its own if it is cancelled just as its socket has connected.
+        assert all("unexpected connection_lost() call" in line for line in errors), worker.log()
     load.seen.add(facts(folder / "witness"))
