@@ -379,16 +379,12 @@ def check_undoing(outcome: Outcome, history: History) -> None:
                 first_at[note.run, event, note.name] = unknown if is_replayed else note.t
                 names[note.run][event].append(note.name)
     submitted, by_callers = history.submitted_by_tasks(), _undone_by_callers(history)
-    # An operator who cancels many runs may hit one that undoes.
-    is_called_off = any(
-        each.action == "cancel" for each in history.requested("execution.change_many")
-    ) and any(UNDOES_TAG in run.info.tags and run.state == "cancelled" for run in outcome.runs.values())
     for run, of_run in names.items():
         promised, undone = of_run["promised"], of_run["undone"]
         is_to_be_undone = _is_to_be_undone(outcome, submitted, by_callers, run)
         if is_to_be_undone is False and undone:
             history.violate("a successful run is undone", undone, run)
-        elif is_called_off or (is_to_be_undone and _has_failed_with_cause(outcome, history, run)):
+        elif is_to_be_undone and _has_failed_with_cause(outcome, history, run):
             continue
         elif is_to_be_undone and not set(promised) <= set(undone) <= set(of_run["promising"]):
             history.violate("not all is undone", dict(of_run), run)

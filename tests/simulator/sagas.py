@@ -425,8 +425,6 @@ def check_releases(outcome: Any, history: History) -> None:
 def check_paid_twice(outcome: Any, history: History) -> None:
     """Nothing is booked again before its earlier booking is released, or that is refused."""
     by_hand = {each.execution_id for each in history.requested("execution.replay")}
-    if history.requested("execution.change_many"):  # that also reruns the tasks of calls which were made anew
-        return
     on_their_own = history.submitted_by_tasks()
     tried_at = {note.booking: note.t for note in reversed(history.notes["releasing"])}
     for top, ids in _sagas(outcome, history):

@@ -16,7 +16,13 @@ from flowfabric.cli.identify import naming, resolve, short
 from flowfabric.cli.listing import public_state, read_since
 from flowfabric.cli.options import Yes, argument, one_tag, option
 from flowfabric.contract import limits
-from flowfabric.contract.errors import FlowFabricError, Misuse, ReplayUpstreamsFirst
+from flowfabric.contract.errors import (
+    FailureHandled,
+    FlowFabricError,
+    Misuse,
+    ReplayUpstreamsFirst,
+    UndoingUnderWay,
+)
 from flowfabric.contract.execution import (
     ExecutionChangeMany,
     ExecutionChangePriority,
@@ -224,6 +230,9 @@ async def _change_matching(
     text = f"{changed:,} runs changed"
     text += "".join(f"; {count:,} refused ({code})" for code, count in refused.items())
     session.show_line({"changed": changed, "refused": refused}, text)
+    for error in (FailureHandled, UndoingUnderWay):
+        if error.code in refused and not session.as_json:
+            output.note(error().message)
 
 
 async def _count(session: Session, command: ExecutionChangeMany) -> int:

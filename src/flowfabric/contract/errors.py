@@ -345,6 +345,14 @@ class ReplayUpstreamsFirst(Refused, code="replay_upstreams_first"):
     """A run that this one depends on did not succeed: rerun that one, and this one follows by itself."""
 
 
+class FailureHandled(Refused, code="failure_handled"):
+    """A bulk rerun leaves a call to its caller, and the loser of a race as it is: rerun such a run by its id."""
+
+
+class UndoingUnderWay(Refused, code="undoing_under_way"):
+    """A bulk cancel lets an undoing go on: cancel it by its id, or filter by the tag `flow.undoes`."""
+
+
 class GrantAlreadyExists(Refused, code="grant_already_exists", retryable=True):
     """An unused grant for this run is still live."""
 

@@ -1,4 +1,4 @@
-"""Failures that a workflow has gone on without. Its rerun leaves those members alone."""
+"""Failures that a workflow or a caller has gone on without. Reruns of many runs leave these alone."""
 
 from __future__ import annotations
 
@@ -6,13 +6,27 @@ from typing import Final
 
 from flowfabric.contract.documents import DocumentKind
 from flowfabric.contract.ids import ExecutionId
+from flowfabric.rules.due_between import is_flow, is_stopped_submit
 from flowfabric.rules.view import Subject, View
 
 DEPENDENTS_MAX: Final = 8
 """A failed member with more dependents, direct or not, is rerun with its workflow, whether they need it or not."""
 
 
-def is_absorbed(view: View, child: Subject) -> bool:
+def is_handled(view: View, run: Subject) -> bool:
+    """Say whether other work may have taken the place of a failed run: a winner's, a fallback or a later call."""
+    while (parent := view.parent(run)) is not None:
+        if run.relations.outlives:
+            return is_stopped_submit(run)
+        if not is_flow(parent):
+            return run.is_ended and not run.relations.undoes
+        if not run.has_succeeded and is_absorbed(view, run, only_by_races=True):
+            return True
+        run = parent
+    return False
+
+
+def is_absorbed(view: View, child: Subject, *, only_by_races: bool = False) -> bool:
     """Say whether each chain of a member's dependents reaches a race that was won, or a member that took failures."""
     failed, seen = [child], set[ExecutionId]()
     for each in failed:
@@ -29,7 +43,7 @@ def is_absorbed(view: View, child: Subject) -> bool:
                 return False
             relations = other.relations
             if 0 < relations.need <= relations.succeeded or (
-                relations.takes_failures and other.has_succeeded
+                relations.takes_failures and other.has_succeeded and not only_by_races
             ):
                 continue
             if not other.is_ended or other.has_succeeded:

@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from flowfabric.contract import limits
-from flowfabric.contract.states import CancelSource
-from flowfabric.rules.due_between import is_flow, is_kept, is_undoer, keeps_children
+from flowfabric.rules.due_between import is_flow, is_kept, is_stopped_submit, is_undoer, keeps_children
 from flowfabric.rules.view import Subject, View
 
 UNDOING_OUTLASTS_MS: Final = 60_000
@@ -24,8 +23,7 @@ def kept_until_ms(view: View, subject: Subject, parent: Subject | None) -> int:
     if not parent.is_ended:
         return limits.TIMESTAMP_MAX_MS
     # A rerun of the parent goes on with these. No `keep` applies to a flow.
-    is_stopped = subject.relations.outlives and subject.record.cancelled_by == CancelSource.FLOW_CASCADE.value
-    if (is_flow(subject) or is_stopped) and not parent.has_succeeded:
+    if (is_flow(subject) or is_stopped_submit(subject)) and not parent.has_succeeded:
         until_ms = max(until_ms, view.now_ms + _retention_ms(parent))
     parents_ms = parent.record.retention_due_at_ms or 0
     if is_flow(parent) or is_undoer(parent):
