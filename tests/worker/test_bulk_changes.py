@@ -38,7 +38,7 @@ CALLS = {
 }
 
 
-@app.task
+@app.task(keep="1s")
 async def falls_back(ctx: Context, how: str) -> None:
     with suppress(StepFailed):
         await CALLS[how](ctx, "first")
@@ -116,6 +116,13 @@ async def test_a_caller_has_paid_otherwise(ff, task, how) -> None:
     changed = await recover(ff)
     assert paid == ["second"]
     assert changed.changed == 0 and "failure_handled" in changed.refused
+
+
+@pytest.mark.parametrize("how", CALLS)
+async def test_retention_has_removed_such_a_caller(ff, how) -> None:
+    await (await ff.submit(falls_back, how)).signal("shipped", None)
+    changed = await recover(ff)
+    assert paid == ["second"] and "failure_handled" in changed.refused
 
 
 @pytest.mark.parametrize("loser", ["first", "slow"], ids=["failed", "cancelled"])

@@ -15,10 +15,11 @@ DEPENDENTS_MAX: Final = 8
 
 def is_handled(view: View, run: Subject) -> bool:
     """Say whether other work may have taken the place of a failed run: a winner's, a fallback or a later call."""
-    while (parent := view.parent(run)) is not None:
+    while run.relations.parent is not None:
         if run.relations.outlives:
             return is_stopped_submit(run)
-        if not is_flow(parent):
+        parent = view.parent(run)
+        if parent is None or not is_flow(parent):  # a run may be kept longer than its parent
             return run.is_ended and not run.relations.undoes
         if not run.has_succeeded and is_absorbed(view, run, only_by_races=True):
             return True
