@@ -216,7 +216,7 @@ def _passes(command: ExecutionList, fields: Sequence[Any]) -> bool:
             return False
     if (
         command.creator is not None
-        and decode_definition(fields[4], packed.created_at_ms).creator != command.creator
+        and (decode_definition(fields[4], packed.created_at_ms).creator or None) != command.creator
     ):
         return False
     if command.tag is None:
