@@ -1,4 +1,4 @@
-"""A bulk rerun repeats no work that another run has done instead, and a bulk cancel stops no refund."""
+"""A bulk rerun repeats no work that another run has done. A bulk cancel starts none, and stops no refund."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import pytest
 
 from flowfabric import App, Context, StepFailed
 from flowfabric.contract.execution import ExecutionChangeMany
+from flowfabric.contract.paging import pages
 from flowfabric.contract.states import PublicState
 
 app = App("payments")
@@ -38,10 +39,10 @@ CALLS = {
 }
 
 
-@app.task(keep="1s")
-async def falls_back(ctx: Context, how: str) -> None:
+@app.task(keep="30s")
+async def falls_back(ctx: Context, how: str, bank: str = "first") -> None:
     with suppress(StepFailed):
-        await CALLS[how](ctx, "first")
+        await CALLS[how](ctx, bank)
     await CALLS[how](ctx, "second")
     await ctx.wait_for_signal("shipped")
 
@@ -184,3 +185,13 @@ async def test_a_second_cancel_stops_undoings_only_by_their_tag(ff, tag, refunde
     down.clear()
     await ff.advance(days=1)
     assert paid == ["second", *refunded]
+
+
+@pytest.mark.parametrize("how", CALLS)
+async def test_a_cancel_starts_no_fallback(ff, how) -> None:
+    runs = [await ff.submit(falls_back, how, "slow") for _ in range(3)]
+    command = ExecutionChangeMany(action="cancel", namespace="default", limit=1)
+    async for page in pages(ff.client.stores.execution.change_many, command):
+        assert page.changed == page.matched
+        await ff.advance(seconds=1)
+    assert (paid, [await run.state for run in runs]) == ([], ["cancelled"] * 3)
