@@ -104,6 +104,19 @@ async def book(ctx: Context, rounds: int = 1) -> None:
     raise CardDeclined("the trip is not paid")
 
 
+@app.task(name="room.hold")
+async def hold(ctx: Context, number: str) -> None:
+    """Fail after a failed call. Its undoing succeeds only for a number."""
+    await ctx.undo("room", int, number)
+    await ctx.step("room", str, number)
+    await ctx.call(decline)
+
+
+@app.task(name="room.pay")
+async def decline() -> None:
+    raise CardDeclined("the room is not paid")
+
+
 @app.task(name="stock.take")
 async def take(ctx: Context, shelves: int) -> int:
     """Thousands of steps."""

@@ -195,3 +195,10 @@ async def test_a_cancel_starts_no_fallback(ff, how) -> None:
         assert page.changed == page.matched
         await ff.advance(seconds=1)
     assert (paid, [await run.state for run in runs]) == ([], ["cancelled"] * 3)
+
+
+async def test_a_rerun_of_completed_runs_refunds_nothing_again(ff) -> None:
+    down.clear()
+    await (await ff.submit(refunds)).cancel()
+    await recover(ff, state=PublicState.COMPLETED)
+    assert paid == ["second", "back"]

@@ -346,7 +346,7 @@ class ReplayUpstreamsFirst(Refused, code="replay_upstreams_first"):
 
 
 class FailureHandled(Refused, code="failure_handled"):
-    """A bulk rerun leaves a call to its caller, and the loser of a race as it is: rerun such a run by its id."""
+    """A bulk rerun leaves out failed calls, losers of races and completed undoings: rerun such a run by its id."""
 
 
 class UndoingUnderWay(Refused, code="undoing_under_way"):

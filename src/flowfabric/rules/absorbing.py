@@ -6,7 +6,7 @@ from typing import Final
 
 from flowfabric.contract.documents import DocumentKind
 from flowfabric.contract.ids import ExecutionId
-from flowfabric.rules.due_between import is_flow, is_stopped_submit
+from flowfabric.rules.due_between import is_flow, is_stopped_submit, is_undoer
 from flowfabric.rules.view import Subject, View
 
 DEPENDENTS_MAX: Final = 8
@@ -14,7 +14,9 @@ DEPENDENTS_MAX: Final = 8
 
 
 def is_handled(view: View, run: Subject) -> bool:
-    """Say whether other work may have taken the place of a failed run: a winner's, a fallback or a later call."""
+    """Say whether a rerun may repeat the answer to a failure: an undoing, or the work of a winner or a fallback."""
+    if run.has_succeeded:
+        return is_undoer(run)
     while run.relations.parent is not None:
         if run.relations.outlives:
             return is_stopped_submit(run)
