@@ -62,6 +62,7 @@ SMALL: dict[str, dict[str, int]] = {
     },
     "steps": {"worker.replay.sequencer.BATCH_STEPS_MAX": 1},
     "calls": {
+        "backends.composed.bulk.AT_ONCE": 2,
         "worker.calls.AT_ONCE": 1,
         "worker.changed_calls.AT_ONCE": 1,
         "backends.composed.merging.AT_ONCE": 1,

@@ -539,15 +539,17 @@ class NamespaceOperator:
                 worker.WorkerMarkDead(namespace=self.namespace, worker_instance=instance)
             )
 
-    async def _change_many(self, action: Any, states: Any) -> None:
-        command = ExecutionChangeMany(namespace=self.namespace, action=action, states=states, limit=5)
+    async def _change_many(self, action: Any, states: Any, options: dict[str, Any]) -> None:
+        page = options.get("page", {"limit": 5})
+        command = ExecutionChangeMany(namespace=self.namespace, action=action, states=states, **page)
         await self.stores.execution.change_many(command)
 
-    async def cancel_many(self, *_: Any) -> None:
-        await self._change_many("cancel", (PublicState.WAITING, PublicState.SUSPENDED, PublicState.ACTIVE))
+    async def cancel_many(self, _: Any, options: dict[str, Any]) -> None:
+        states = (PublicState.WAITING, PublicState.SUSPENDED, PublicState.ACTIVE)
+        await self._change_many("cancel", states, options)
 
-    async def rerun_many(self, *_: Any) -> None:
-        await self._change_many("replay", REPLAYED)
+    async def rerun_many(self, _: Any, options: dict[str, Any]) -> None:
+        await self._change_many("replay", REPLAYED, options)
 
     async def set_schedule(self, chance: random.Random, _: Any) -> None:
         await self.schedules.set(

@@ -37,7 +37,7 @@ def watching(name: str, command: Any) -> Iterator[None]:
     try:
         yield
     except FlowFabricError as error:
-        if run in written and error.code in UNCHANGED:
+        if run in written and error.code in UNCHANGED and not _has_succeeded(name, command):
             History.current.violate("a call denies its change", f"{name}: {error}", run)
         # Clients ignore refusals, so the scenario would silently lack these runs.
         if name.endswith(".create") and error.code == "invalid_input":
@@ -45,3 +45,8 @@ def watching(name: str, command: Any) -> Iterator[None]:
         raise
     finally:
         _WRITTEN.reset(token)
+
+
+def _has_succeeded(name: str, command: Any) -> bool:
+    """Whether another copy of a request has made the change. This one may then settle the run, and find it removed."""
+    return any(call.is_ok and call.command is command for call in History.current.called(name))

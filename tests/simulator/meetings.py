@@ -182,3 +182,16 @@ def sagas() -> list[Event]:
         | {"moves": [[2, "cancel"], [2, "rerun_from" if mail in plan else "rerun"], [2, "rerun"]]}
         for run, plan in plans.items()
     ]
+
+
+def caught_call(at: float) -> list[Event]:
+    """Return a saga that goes on without a failed call, and a bulk rerun while it sleeps."""
+    called = [{"do": do, "name": f"g10.{do[0]}", "seconds": 1, "refusals": 0} for do in ("fail", "book")]
+    plan = [
+        {"do": "caught", "name": "g10", "kind": "saga", "plans": [called]},
+        {"do": "sleep", "name": "last", "refusals": 2},
+    ]
+    return [
+        {"act": "submit_saga", "id": "g10", "namespace": "default", "t": at, "plan": plan, "moves": []},
+        {"act": "operate", "namespace": "default", "t": at + 3, "ops": [{"op": "rerun_many", "x": 0}]},
+    ]

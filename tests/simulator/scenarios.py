@@ -133,6 +133,7 @@ def _draw(seed: str) -> list[Event]:
         *_scripts(seed),
         *_relays(seed, events),
         *_sagas(seed),
+        *_on_call(seed),
         *_ambush(seed),
         *_brief_retention(seed),
     ]
@@ -143,6 +144,21 @@ def _brief_retention(seed: str) -> list[Event]:
     chance = random.Random(f"{seed}/retention")
     setup = {"act": "set_up", "retention_ms": chance.choice([0, 0, 1, 1_000])}
     return [setup] * (chance.random() < 0.08)
+
+
+def _on_call(seed: str) -> list[Event]:
+    """Return an operator that cancels and reruns whole pages of runs, and sagas that no other operator touches."""
+    chance, events = random.Random(f"{seed}/on call"), []
+    for run in ("g7", "g8", "g9")[: 3 * (chance.random() < 0.12)]:
+        plan = [*sagas.draw_plan(chance, run), {"do": "sleep", "name": "last", "refusals": 3}]
+        events.append({"act": "submit_saga", "id": run, "namespace": "default", "plan": plan, "moves": []})
+    at = 0.0
+    for name in chance.choices(["cancel_many", "rerun_many"], [2, 3], k=2 * len(events)):
+        at += chance.choice([0.02, 1, 2, 4, 8])
+        page = {"limit": chance.choice([10, 100]), "order": chance.choice(["newest", "oldest"])}
+        operation = {"op": name, "x": 0, "page": page | {"kind": chance.choice([None, "saga"])}}
+        events.append({"act": "operate", "namespace": "default", "t": at, "ops": [operation]})
+    return events + (meetings.caught_call(at + 1) if events else [])
 
 
 def _ambush(seed: str) -> list[Event]:

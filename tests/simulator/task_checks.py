@@ -67,7 +67,7 @@ OF_SCRIPTS = {"suspension_timeout", "max_reclaims_exceeded"}
 def is_calm(history: History) -> bool:
     """Whether no fault and no operator has taken a lease away."""
     has_faults = any(fault.name not in HARMLESS_FAULTS for fault in history.faults)
-    return not (has_faults or history.notes["marks_dead"] or history.requested("execution.change_many"))
+    return not (has_faults or history.notes["marks_dead"])
 
 
 def check_leases_last(outcome: Outcome, history: History) -> None:
