@@ -117,6 +117,18 @@ async def decline() -> None:
     raise CardDeclined("the room is not paid")
 
 
+@app.task(name="room.upgrade")
+async def upgrade() -> None:
+    raise CardDeclined("the suite is not paid")
+
+
+@app.task(name="room.offer")
+async def offer(ctx: Context) -> None:
+    """Go on without a failed call."""
+    await asyncio.gather(ctx.call(upgrade), return_exceptions=True)
+    await ctx.sleep("stay", "1d")
+
+
 @app.task(name="stock.take")
 async def take(ctx: Context, shelves: int) -> int:
     """Thousands of steps."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from flowfabric.contract import limits
+from flowfabric.contract.errors import FailureHandled
 from flowfabric.contract.execution_lists import ExecutionList, is_listed
 from flowfabric.contract.relations import FLOW_LANE, OnSatisfied
 from flowfabric.contract.states import FailureClass, PublicState
@@ -32,6 +33,8 @@ async def test_a_handled_failure_is_rerun_only_by_its_id(world: World, above: st
     assert (changed.changed, [*changed.refused]) == (0, ["failure_handled"])
     assert await run(world) == []
     failed = await world.execution.list(state=PublicState.FAILED, lane="default")
+    with pytest.raises(FailureHandled):
+        await world.execution.replay(failed.executions[0].execution_id, unless_handled=True)
     await world.execution.replay(failed.executions[0].execution_id)
     assert await run(world) == ["task"]
 

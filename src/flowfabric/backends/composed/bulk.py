@@ -9,7 +9,6 @@ from contextlib import suppress
 from typing import Final
 
 from flowfabric.backends.composed.engine import Engine
-from flowfabric.backends.composed.execution import replay
 from flowfabric.contract.errors import ExecutionNotFound, Refused, UndoingUnderWay
 from flowfabric.contract.execution import (
     ExecutionCancel,
@@ -45,7 +44,7 @@ async def change_many(decided: Engine, command: ExecutionChangeMany) -> Executio
     codes: list[str | None] = []
     for runs in levels:
         for start in range(0, len(runs), AT_ONCE):
-            changes = (_change(decided, command, info) for info in runs[start : start + AT_ONCE])
+            changes = (_change(store, command, info) for info in runs[start : start + AT_ONCE])
             with after_change("some runs may have been changed"):
                 codes += await asyncio.gather(*changes)
     return ExecutionsChanged(
@@ -87,9 +86,8 @@ async def _add_parents(
     return levels[::-1]
 
 
-async def _change(decided: Engine, command: ExecutionChangeMany, info: ExecutionInfo) -> str | None:
+async def _change(store: ExecutionStore, command: ExecutionChangeMany, info: ExecutionInfo) -> str | None:
     """Change one execution; return the code of the refusal, if it is refused."""
-    store: ExecutionStore = decided.stores["execution"]
     execution_id, actor = info.execution_id, command.actor
     try:
         match command.action:
@@ -104,9 +102,12 @@ async def _change(decided: Engine, command: ExecutionChangeMany, info: Execution
                 )
             case "replay":
                 again = ExecutionReplay(
-                    execution_id=execution_id, actor=actor, expected_replay_count=info.replay_count
+                    execution_id=execution_id,
+                    actor=actor,
+                    expected_replay_count=info.replay_count,
+                    unless_handled=True,
                 )
-                await replay(decided, again, in_bulk=True)
+                await store.replay(again)
             case "change_priority":
                 assert command.priority is not None, "the command was checked"
                 await store.change_priority(
