@@ -403,9 +403,8 @@ def check_releases(outcome: Any, history: History) -> None:
         # An operator who reruns from a step has its work done again, undone or not.
         is_shown |= any(each.info.execution_id in from_steps for each in above)
         is_loser = "r" in booking.split()[1] and above[-1].state == "completed"
-        is_on_its_own |= any(
-            each.info.execution_id in by_hand for each in above[:-1]
-        )  # its caller has gone on
+        is_rerun = any(each.info.execution_id in by_hand for each in above[:-1])
+        is_on_its_own |= is_rerun and above[-1].state == "completed"  # its caller has gone on without it
         return is_on_its_own or is_loser or (is_shown and history.counts[booking, "release"] > 0)
 
     for top, ids in _sagas(outcome, history):
