@@ -17,7 +17,9 @@ def is_handled(view: View, run: Subject) -> bool:
     """Say whether a rerun may repeat the answer to a failure: an undoing, or the work of a winner or a fallback."""
     if run.has_succeeded:
         return is_undoer(run)
-    while run.relations.parent is not None:
+    seen: set[ExecutionId] = set()  # earlier versions accepted a circle of workflows
+    while run.relations.parent is not None and run.id not in seen:
+        seen.add(run.id)
         if run.relations.outlives:
             return is_stopped_submit(run)
         parent = view.parent(run)

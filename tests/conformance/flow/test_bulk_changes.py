@@ -9,7 +9,8 @@ from flowfabric.contract.errors import FailureHandled
 from flowfabric.contract.execution_lists import ExecutionList, is_listed
 from flowfabric.contract.relations import FLOW_LANE, OnSatisfied
 from flowfabric.contract.states import FailureClass, PublicState
-from tests.conformance.flow.building import flow_id, member, run
+from flowfabric.rules.view import View
+from tests.conformance.flow.building import flow_id, member, opened, run
 from tests.conformance.world import World
 
 
@@ -82,3 +83,17 @@ async def test_callers_match_as_in_the_lists_of_stores(world: World) -> None:
         listed = await world.pages("execution.list", "executions", **one)
         expected = {each.execution_id for each in runs if is_listed(ExecutionList(**one), each)}
         assert {each.execution_id for each in listed} == expected, one
+
+
+async def test_in_a_circle_of_an_earlier_version(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    inner, made = await opened(world, "task")
+    outer = inner[:-8] + "00000000"
+    await world.flow.create(flow_id=outer, flow_kind="f")
+    await world.flow.add(flow_id=outer, execution_id=inner)
+    with monkeypatch.context() as earlier:
+        parent = View.parent  # the check for circles alone asks for that of the inner one
+        earlier.setattr(View, "parent", lambda view, run: None if run.id == inner else parent(view, run))
+        await world.flow.add(flow_id=inner, execution_id=outer)
+    for action, state in (("cancel", "cancelled"), ("replay", "waiting")):
+        assert (await world.execution.change_many(action=action, lane="default")).changed == 1
+        assert (await world.execution.read_info(made["task"])).public_state == state

@@ -72,14 +72,14 @@ async def _add_parents(
                 runs[execution_id] = info
 
     level, height = page, 0
-    while level:
+    while level and height < len(runs):  # earlier versions accepted a circle of workflows
         parents = dict.fromkeys(ExecutionId(each.flow_id) for each in level if each.flow_id is not None)
         unread = [each for each in parents if each not in heights]
         for start in range(0, len(unread), AT_ONCE):
             await asyncio.gather(*map(read, unread[start : start + AT_ONCE]))
         level, height = [runs[each] for each in parents if each in runs], height + 1
         heights |= dict.fromkeys(parents, height)
-    levels: list[list[ExecutionInfo]] = [[] for _ in range(height)]
+    levels: list[list[ExecutionInfo]] = [[] for _ in range(height + 1)]
     for execution_id, info in runs.items():
         if execution_id in listed or is_listed(listing, info):
             levels[heights[execution_id]].append(info)
