@@ -69,6 +69,19 @@ async def browser() -> AsyncGenerator[Browser]:
 @pytest_asyncio.fixture(scope="package", loop_scope="package")
 async def site(browser: Browser) -> AsyncGenerator[Site]:
     """The server, with a worker for the shop's tasks."""
+    async with _serve() as found:
+        yield found
+
+
+@pytest_asyncio.fixture(loop_scope="package")
+async def own_site(browser: Browser) -> AsyncGenerator[Site]:
+    """The same for one test that leaves failures behind: the first page shows only a few causes."""
+    async with _serve() as found:
+        yield found
+
+
+@asynccontextmanager
+async def _serve() -> AsyncGenerator[Site]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("FF_WAITPOINT_HMAC_SECRET", "s" * 32)
         async with opened() as (_, backend), Worker(backend, app):
