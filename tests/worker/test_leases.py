@@ -94,7 +94,7 @@ async def fails_once(ctx: Context) -> str:
 @app.task
 async def stays() -> str:
     seen.append("begun")
-    await asyncio.sleep(0.05)
+    await until(lambda: "moved" in seen)
     return "done"
 
 
@@ -357,6 +357,7 @@ async def test_a_clock_that_tests_move_takes_no_lease_away(
         else:
             await until(lambda: seen == ["begun"])
         await ff.advance(days=days)
+        seen.append("moved")
         assert isinstance(await rig.result(execution_id), ResultCompleted)
         assert (await rig.describe(execution_id)).total_attempt_count == attempts
         (worker,) = (await ff.backend.worker.list(WorkerList())).workers
