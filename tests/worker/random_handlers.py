@@ -173,6 +173,31 @@ async def first_among_others(now: Round) -> object:
     return [part.done() for part in parts], await parts[0]
 
 
+async def by_deadline(now: Round) -> object:
+    """Give several things one deadline. It is over in later starts if it comes from a step, else in earlier ones."""
+
+    async def read_clock() -> float:
+        return asyncio.get_running_loop().time()
+
+    began = await (
+        now.ctx.step(f"{now.number} began", read_clock) if now.chance.random() < 0.5 else read_clock()
+    )
+    deadline, found = began + 2 * now.seconds(), list[object]()
+    for _ in range(3):
+        limit = asyncio.timeout_at(deadline)
+        parts = now.parts() if now.chance.random() < 0.5 else []
+        try:
+            async with limit:
+                await (asyncio.wait(parts) if parts else now.part())
+        except (TimeoutError, asyncio.CancelledError) as error:
+            if isinstance(error, asyncio.CancelledError) and not limit.expired():  # see `limited`
+                raise
+            found.append([part.done() for part in parts])
+        else:
+            found.append("in time")
+    return found
+
+
 How = Callable[[Round], Awaitable[object]]
 BY_ASYNCIO: Final[tuple[How, ...]] = (
     first,
@@ -185,6 +210,7 @@ BY_ASYNCIO: Final[tuple[How, ...]] = (
     wait_for,
 )
 ALL: Final[tuple[How, ...]] = (*BY_ASYNCIO, by_first, first_among_others)
+WITH_DEADLINES: Final[tuple[How, ...]] = (*ALL, *(4 * [by_deadline]))
 
 
 async def choose(

@@ -6,6 +6,7 @@ On a later Python the first test fails: run the others there, and add the versio
 from __future__ import annotations
 
 import asyncio
+import math
 import sys
 import traceback
 from collections.abc import Awaitable, Callable
@@ -110,6 +111,17 @@ async def test_a_timer_is_named_after_the_function_that_sets_it(handler: Any) ->
     assert [(each.site.function, each.site.is_sleep) for each in timers] == [
         (handler.__name__, handler is by_sleep)
     ]
+
+
+async def test_a_limit_asks_the_loop_whether_it_has_passed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It does so in `reschedule`, and sets a timer there if the answer is an earlier time."""
+    loop, callers = asyncio.get_running_loop(), []
+    with monkeypatch.context() as patch:
+        patch.setattr(loop, "time", lambda: callers.append(sys._getframe(1).f_code) or -math.inf)
+        patch.setattr(loop, "call_at", lambda *_, **__: callers.append(sys._getframe(1).f_code))
+        async with asyncio.timeout_at(0):
+            pass
+    assert callers == 2 * [asyncio.Timeout.reschedule.__code__]
 
 
 async def test_timers_set_on_the_loop_itself_are_left_alone() -> None:

@@ -24,7 +24,7 @@ from flowfabric.contract.step import StepsStore
 from flowfabric.testing import Lab
 from flowfabric.worker.history import History, read_history
 from flowfabric.worker.history_check import play
-from tests.worker.random_handlers import ALL, BY_ASYNCIO, app, choose
+from tests.worker.random_handlers import ALL, BY_ASYNCIO, WITH_DEADLINES, app, choose
 
 SEEDS: Final = int(os.environ.get("FLOWFABRIC_CHOICE_SEEDS", "8"))
 ROUNDS: Final = 6
@@ -34,11 +34,10 @@ ends: list[int] = []
 
 
 @app.task(retries=100, backoff="1ms", max_lost_processes=100)
-async def chooses_and_waits(ctx: Context, seed: int, with_first: bool) -> None:
+async def chooses_and_waits(ctx: Context, seed: int, with_first: bool, with_deadlines: bool = False) -> None:
     """Choose, and wait for the test."""
-    await choose(
-        ctx, seed, ROUNDS, lambda number, chosen: acted[number].add(chosen), ALL if with_first else BY_ASYNCIO
-    )
+    ways = WITH_DEADLINES if with_deadlines else ALL if with_first else BY_ASYNCIO
+    await choose(ctx, seed, ROUNDS, lambda number, chosen: acted[number].add(chosen), ways)
     ends.append(seed)
     await ctx.wait_for_signal("end")
 
@@ -48,7 +47,7 @@ def flowfabric_app() -> App:
     return app
 
 
-async def run_until_it_waits(ff: Lab, seed: int, *, with_first: bool) -> Any:
+async def run_until_it_waits(ff: Lab, seed: int, **options: bool) -> Any:
     """Run one handler; its steps take a random time to be stored, and its worker dies before or after that."""
     acted.clear()
     ends.clear()
@@ -68,7 +67,7 @@ async def run_until_it_waits(ff: Lab, seed: int, *, with_first: bool) -> Any:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ff.backend.step, "store", store_badly)
-        run = await ff.submit(chooses_and_waits, seed=seed, with_first=with_first)
+        run = await ff.submit(chooses_and_waits, seed=seed, **options)
         for _ in range(100):
             if ends or await run.state == "failed":
                 break
@@ -77,21 +76,41 @@ async def run_until_it_waits(ff: Lab, seed: int, *, with_first: bool) -> Any:
     return run
 
 
+async def check_last_start(run: Any) -> None:
+    """Check that a further start repeats all choices, and that each round has acted on one only."""
+    if await run.state != "failed":
+        await run.signal("end")
+    await run.result()
+    assert [len(acted[number]) for number in range(ROUNDS)] == ROUNDS * [1], acted
+
+
 @pytest.mark.parametrize(
     "seed", sorted({*range(SEEDS), 21, 115})
 )  # these two store a step that was cancelled
 async def test_choices_stay(ff: Lab, seed: int) -> None:
     """Each round acts on one choice only, a last start repeats all of them, and the log has no warning of a change."""
     run = await run_until_it_waits(ff, seed, with_first=True)
-    if await run.state != "failed":
-        await run.signal("end")
-    await run.result()
-    assert [len(acted[number]) for number in range(ROUNDS)] == ROUNDS * [1], acted
+    await check_last_start(run)
     for attempt in await run.attempts():
         command = AttemptReadLog(execution_id=run.id, attempt_index=attempt.attempt_index)
         lines = (await ff.backend.attempt.read_log(command)).lines
         # These handlers do sleep beside calls, and set limits around them.
         assert [line.text for line in lines if "while the run waits for" not in line.text] == []
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+async def test_choices_stay_through_stalls(ff: Lab, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The process stands still before any reading of the clock, also inside of asyncio, and deadlines pass."""
+    loop, chance = ff._loop, random.Random(f"{seed} stalls")
+    clock, share = loop.time, chance.choice([0, 0.001, 0.01, 0.05])
+
+    def stall() -> float:
+        if chance.random() < share:
+            loop.move_to(clock() + chance.choice([0.001, 0.01, 0.05, 0.2, 1.5]))
+        return clock()
+
+    monkeypatch.setattr(loop, "time", stall)
+    await check_last_start(await run_until_it_waits(ff, seed, with_first=True, with_deadlines=True))
 
 
 def test_journals_of_an_earlier_version_give_the_same_choices() -> None:

@@ -25,6 +25,7 @@ the numbered names after a forgotten failure from going to other work.
 
 One private attribute of asyncio is read, in `failures.is_retrieved`. `timers.site_of` reads frames, because released
 journals name timers after the function that set them, and `timers.timer_behind` the locals of the frame that raised a
-timeout. `tests/worker/test_asyncio_internals.py` names the versions of Python on which these hold.
+timeout. `interception` knows by its caller's frame that a limit reads the clock.
+`tests/worker/test_asyncio_internals.py` names the versions of Python on which these hold.
 `outside_steps` reads frames too, but only for its warnings.
 """

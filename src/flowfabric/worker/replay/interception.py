@@ -1,17 +1,18 @@
 """Routes the timers that a handler sets through asyncio to its sequencer, and notes the tasks that it creates.
 
-asyncio has no hook for timers, and a loop has only one task factory. So three public methods of the event loop are
-wrapped: `call_at`, `call_later` and `create_task`. Calls of steps and of the rest of the program pass through.
+asyncio has no hook for timers, and a loop has only one task factory. So four public methods of the event loop are
+wrapped: `call_at`, `call_later`, `time` and `create_task`. Calls of steps and of the rest of the program pass through.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import sys
 import traceback
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
 from flowfabric.worker.attempt import HANDLED, Attempt, handled_error
@@ -23,6 +24,7 @@ from flowfabric.worker.steps import steps_of
 
 Value = TypeVar("Value")
 Schedule = Callable[..., asyncio.TimerHandle]
+_SETS_LIMIT: Final = asyncio.Timeout.reschedule.__code__
 
 
 async def with_timers(run: Attempt, handler: Awaitable[Value]) -> Value:
@@ -31,6 +33,7 @@ async def with_timers(run: Attempt, handler: Awaitable[Value]) -> Value:
     if not hasattr(loop, "flowfabric_timers"):
         for name in ("call_at", "call_later"):
             setattr(loop, name, partial(_set_timer, loop, getattr(loop, name)))
+        setattr(loop, "time", partial(_read_clock, loop, loop.time))  # noqa: B010 -- a method
         setattr(loop, "create_task", partial(_create_task, loop, loop.create_task))  # noqa: B010 -- a method
         setattr(loop, "flowfabric_timers", True)  # noqa: B010 -- no attribute of its type
     INTERCEPTED.set(run)
@@ -70,14 +73,27 @@ def _has_begun(run: Attempt) -> None:
     run.new_branches -= 1
 
 
+def _read_clock(loop: asyncio.AbstractEventLoop, clock: Callable[[], float]) -> float:
+    """Return the loop's time, but hide it from a handler's `asyncio.Timeout`.
+
+    A limit that has passed would set no timer. It may have passed at one start only: by a fixed deadline, or a stall.
+    """
+    if INTERCEPTED.get() is not None and sys._getframe(1).f_code is _SETS_LIMIT:  # pyright: ignore[reportPrivateUsage] -- documented
+        run = _calling_attempt(loop)
+        if run is not None and (run.steps is None or run.steps.journal.counts_passed_limits):
+            return -math.inf
+    return clock()
+
+
 def _set_timer(
     loop: asyncio.AbstractEventLoop, schedule: Schedule, /, *args: Any, **options: Any
-) -> asyncio.TimerHandle:
+) -> asyncio.Handle:
     if (run := _calling_attempt(loop)) is None:
         return schedule(*args, **options)
     site = site_of(traceback.walk_stack(sys._getframe(1)))  # pyright: ignore[reportPrivateUsage] -- documented
     if site is None:
         return schedule(*args, **options)
     when, callback, *arguments = args
-    sequencer = steps_of(run).sequencer
-    return sequencer.set_timer(site, partial(callback, *arguments), partial(schedule, when, **options))
+    has_passed = sys._getframe(1).f_code is _SETS_LIMIT and when <= loop.time()  # pyright: ignore[reportPrivateUsage] -- documented
+    later = None if has_passed else partial(schedule, when, **options)
+    return steps_of(run).sequencer.set_timer(site, partial(callback, *arguments), later)

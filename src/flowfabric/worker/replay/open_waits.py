@@ -136,6 +136,7 @@ class OpenWaits:
         return pause
 
     async def _consider(self) -> None:
+        await self._steps.sequencer.timers.wait_for_passed()
         # The handler's next call raises the same error.
         with suppress(FlowFabricError, HandlerError, asyncio.CancelledError):
             await self._steps.failures.keep()
@@ -150,7 +151,7 @@ class OpenWaits:
             return
         name = waits[0].wait.name
         is_endless = all(waiter.wait.expires_at_ms is None for waiter in waits)
-        timers = self._steps.sequencer.set_timers if is_endless else ()
+        timers = [*self._steps.sequencer.timers.find_set()] if is_endless else ()
         warn_if_cut_off(self._run, called_by(name) or name, {waiter.task for waiter in waits}, timers)
         own, gathered = self._run.own_task, set[str]()
         tasks = with_creators(self._run.branches, (waiter.task for waiter in waits))

@@ -9,21 +9,20 @@ import asyncio
 import heapq
 import sys
 from bisect import bisect_right
-from collections import Counter, OrderedDict, deque
+from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
 from itertools import count, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
-from weakref import WeakSet
 
 from flowfabric.contract.relations import called_by
 from flowfabric.contract.step import StepDone, StepInfo
 from flowfabric.deadlines import cancels_of
 from flowfabric.worker.branches import start_aside
 from flowfabric.worker.journal import StoredJournal
-from flowfabric.worker.replay.timers import Site, Timer, TimerId, entry_of, timers_in
+from flowfabric.worker.replay.timers import Site, Timer, TimerId, Timers, entry_of, timers_in
 from flowfabric.worker.step_records import is_budget_question, is_given_up
 
 if TYPE_CHECKING:
@@ -105,8 +104,7 @@ class Sequencer:
         """Instant calls that wait for the store."""
         self._calls: list[asyncio.Future[None]] = []
         """Their returns in a concurrent handler, in the order of their beginning."""
-        self._timers: WeakSet[Timer] = WeakSet()
-        self._timer_counts: Counter[str] = Counter()
+        self.timers: Final = Timers()
         self._stored_timers: dict[TimerId, tuple[Turn, str]] = {}
         self._due: deque[Timer] = deque()
         self._idle_s: float = 0.0
@@ -158,7 +156,7 @@ class Sequencer:
             key not in expected and (each.signals or each.expires_at_ms is not None)
             for key, each in kept.waitpoints.items()
         )
-        for timer in self._timers:
+        for timer in self.timers:
             self._replay_timer(timer)
         return kept
 
@@ -303,22 +301,18 @@ class Sequencer:
     @property
     def has_timers(self) -> bool:
         """Whether a timer of the handler may still expire."""
-        return any(timer.is_set for timer in self._timers)
-
-    @property
-    def set_timers(self) -> list[Timer]:
-        """The timers of the handler that may still expire, in no order."""
-        return [timer for timer in self._timers if timer.is_set]
+        return any(self.timers.find_set())
 
     def set_timer(
-        self, site: Site, callback: partial[object], schedule: Callable[..., asyncio.TimerHandle]
-    ) -> asyncio.TimerHandle:
-        """Set a timer. If it expired at an earlier start, it fires in its stored turn instead of at its time."""
-        self._timer_counts[site.function] += 1
-        timer_id = (site.function, self._timer_counts[site.function])
-        timer = Timer(timer_id, site, asyncio.current_task(), callback, idle_s=self._idle_s)
-        timer.handle = schedule(self._fall_due, timer)
-        self._timers.add(timer)
+        self, site: Site, callback: partial[object], schedule: Callable[..., asyncio.Handle] | None
+    ) -> asyncio.Handle:
+        """Set a timer. If it expired at an earlier start, it fires in its stored turn instead of at its time.
+
+        A limit that has passed has no `schedule`. It is due at once.
+        """
+        timer = self.timers.add(site, callback, has_passed=schedule is None)
+        timer.idle_s = self._idle_s
+        timer.handle = (schedule or self._run.loop.call_soon)(self._fall_due, timer)
         self._replay_timer(timer)
         return timer.handle
 
@@ -339,9 +333,7 @@ class Sequencer:
         if self.is_ending:
             timer.fire()
         elif timer.id not in self._stored_timers:
-            is_alone = not self._steps.running and not any(
-                each.is_set for each in self._timers if each is not timer
-            )
+            is_alone = not self._steps.running and all(each is timer for each in self.timers.find_set())
             if timer.site.is_sleep and timer.task is self._run.own_task and is_alone:
                 timer.fire()  # nothing races with it, so it decides nothing
             else:
@@ -503,7 +495,7 @@ class Sequencer:
         await self._give_late_turns()
         if not self._due or not (timer := self._due.popleft()).is_set:
             return
-        if owed_s := self._idle_s - timer.idle_s:
+        if (owed_s := self._idle_s - timer.idle_s) and not timer.has_passed:
             timer.idle_s = self._idle_s
             self._run.loop.call_at(timer.due_at + owed_s, self._fall_due, timer)
         else:
@@ -528,7 +520,8 @@ class Sequencer:
         """Store entries in one call, after the expired timers. Return their waiters, or pass them the error."""
         steps = [step for step, _ in batch if step is not None]
         if self.expired:
-            entry = entry_of(f"{self._run.lease.lease_epoch}.{next(self._tickets)}", self.expired)
+            name = f"{self._run.lease.lease_epoch}.{next(self._tickets)}"
+            entry = entry_of(name, self.expired, counts_passed=self._journal.counts_passed_limits)
             self.causes += [(timer, entry.name) for timer in self.expired]
             self.causes += [(self.expired[-1], step.name) for step in steps if is_given_up(step.name)]
             self.open_entries.append(entry.name)

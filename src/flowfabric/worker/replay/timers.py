@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import traceback
-from collections.abc import Container, Iterable, Sequence
+from collections import Counter, deque
+from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import groupby
 from types import FrameType
 from typing import Any, Final, NamedTuple
+from weakref import WeakSet
 
 import msgspec
 
@@ -22,7 +24,10 @@ EXPIRED: Final = "time passed: "
 TimerId = tuple[str, int]
 """The function that set a timer, and the timer's number in that function, from 1."""
 
+_LOOK_EVERY_S: Final = 0.005
 _RANGES: Final = msgspec.json.Decoder(list[tuple[str, int, int]])
+_COUNTS_PASSED: Final = ("", 1, 0)
+"""An empty range. It begins the entries whose numbers include limits that had passed when they were entered."""
 _TIMER_MODULES: Final = {"asyncio.futures", "asyncio.tasks", "asyncio.timeouts", "flowfabric.deadlines"}
 _TRANSPARENT_MODULES: Final = {
     *_TIMER_MODULES,
@@ -58,12 +63,14 @@ class Timer(msgspec.Struct, eq=False, weakref=True):
     task: asyncio.Task[Any] | None
     """The task that set it."""
     callback: partial[object]
-    handle: asyncio.TimerHandle | None = None
+    handle: asyncio.Handle | None = None
     has_fired: bool = False
     due_at: float = 0.0
     """When it fell due, by the loop's clock."""
     idle_s: float = 0.0
     """The sequencer's idle time when it was set."""
+    has_passed: bool = False
+    """It is a limit that was over when the handler entered it."""
 
     @property
     def is_set(self) -> bool:
@@ -83,6 +90,39 @@ class Timer(msgspec.Struct, eq=False, weakref=True):
     def is_among(self, objects: Container[int]) -> bool:
         """Say whether its handle or its `asyncio.Timeout` has one of these ids."""
         return id(self.handle) in objects or id(getattr(self.callback.func, "__self__", self)) in objects
+
+
+class Timers:
+    """The timers of one start of a handler."""
+
+    def __init__(self) -> None:
+        self._all: Final[WeakSet[Timer]] = WeakSet()
+        self._passed: deque[Timer] = deque()
+        self._counts: Final[Counter[str]] = Counter()
+
+    def add(self, site: Site, callback: partial[object], *, has_passed: bool) -> Timer:
+        """Number a new timer of the current task."""
+        self._counts[site.function] += 1
+        timer_id = (site.function, self._counts[site.function])
+        self._all.add(timer := Timer(timer_id, site, asyncio.current_task(), callback, has_passed=has_passed))
+        if has_passed:
+            self._passed.append(timer)
+        return timer
+
+    def __iter__(self) -> Iterator[Timer]:
+        return iter(self._all)
+
+    def find_set(self) -> Iterator[Timer]:
+        """Yield the ones that may still expire, in no order."""
+        return (timer for timer in self._all if timer.is_set)
+
+    async def wait_for_passed(self) -> None:
+        """Wait until the limits have fired that had passed when they were entered. They often cancel the caller."""
+        while self._passed:
+            if self._passed[0].is_set:
+                await asyncio.sleep(_LOOK_EVERY_S)  # a handle has no callback for its cancel
+            else:
+                self._passed.popleft()
 
 
 def site_of(frames: Iterable[tuple[FrameType, int]]) -> Site | None:
@@ -119,13 +159,19 @@ def timer_behind(error: BaseException, expired: Sequence[Timer]) -> Timer | None
     return found[-1] if found else None
 
 
-def entry_of(name: str, timers: Sequence[Timer]) -> StepDone:
+def entry_of(name: str, timers: Sequence[Timer], *, counts_passed: bool) -> StepDone:
     """Encode expired timers in their order; consecutive ones of a function form one range."""
     runs = groupby(enumerate(timer.id for timer in timers), lambda each: (each[1][0], each[1][1] - each[0]))
     ranges = [
         (site, numbers[0], numbers[-1]) for (site, _), run in runs if (numbers := [n for _, (_, n) in run])
     ]
-    return StepDone(name=EXPIRED + name, payload=Payload(msgspec.json.encode(ranges), NOTE))
+    data = msgspec.json.encode([_COUNTS_PASSED, *ranges] if counts_passed else ranges)
+    return StepDone(name=EXPIRED + name, payload=Payload(data, NOTE))
+
+
+def counts_passed_limits(entry: StepInfo) -> bool:
+    """Say whether limits that had passed have numbers in an entry. Up to commit c395e9e they had none."""
+    return _COUNTS_PASSED in _RANGES.decode(entry.payload.data)
 
 
 def timers_in(entry: StepInfo) -> list[TimerId]:

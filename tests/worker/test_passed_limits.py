@@ -1,0 +1,130 @@
+"""A time limit that is over when it is entered, at one start or at all, is an event like any other."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from flowfabric import App, Context
+from flowfabric.contract.step import StepList
+from flowfabric.testing import Lab
+from flowfabric.worker.journal import Journal
+from flowfabric.worker.replay.timers import EXPIRED
+
+app = App("limits")
+called: Counter[str] = Counter()
+chosen: list[Any] = []
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    called.clear()
+    chosen.clear()
+    return app
+
+
+async def work(name: str, seconds: float) -> str:
+    called[name] += 1
+    if seconds:
+        await asyncio.sleep(seconds)  # sleeps: by virtual time
+    return name
+
+
+async def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+async def until(ctx: Context, deadline: float, seconds: float) -> list[str]:
+    """Do steps until a deadline, and then see what is there after some time."""
+    done = []
+    for name in "abcd":
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline):
+                done += await asyncio.gather(ctx.step(name, work, name, seconds))
+    offers = [asyncio.create_task(ctx.step(name, work, name, int(name))) for name in "19"]
+    await asyncio.wait(offers, timeout=5)
+    done += [each.result() for each in offers if each.done()]
+    await asyncio.wait(offers)
+    return done
+
+
+async def over_at_later_starts(ctx: Context) -> Any:
+    return await until(ctx, await ctx.step("now", now) + 100, 10)
+
+
+async def over_at_the_first_start(ctx: Context) -> Any:
+    return await until(ctx, await now() + 15, 10)
+
+
+async def over_at_some_places(ctx: Context) -> Any:
+    return await until(ctx, await ctx.step("now", now) + 15, 10)
+
+
+async def over_at_all_starts(ctx: Context) -> Any:
+    """Steps that take no time are too late as well."""
+    return await until(ctx, await ctx.step("now", now), 0)
+
+
+async def around_a_wait(ctx: Context) -> Any:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(0):
+            await ctx.wait_for_signal("never")
+    return "no answer"
+
+
+async def around_an_open_wait(ctx: Context) -> Any:
+    waiting = asyncio.create_task(ctx.wait_for_signal("never"))
+    await ctx.step("a", work, "a", 1)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(0):
+            await waiting
+    return "no answer"
+
+
+CHOICES = {
+    over_at_later_starts: [*"abcd1"],
+    over_at_the_first_start: [*"a1"],
+    over_at_some_places: [*"a1"],
+    over_at_all_starts: ["1"],
+    around_a_wait: "no answer",
+    around_an_open_wait: "no answer",
+}
+
+
+@app.task
+async def chooses(ctx: Context, how: str) -> None:
+    chosen.append(await globals()[how](ctx))
+    await ctx.sleep("once more", "1h")
+    await ctx.sleep("and again", "1h")
+
+
+@pytest.mark.parametrize("how", CHOICES)
+async def test_a_choice_stays(ff: Lab, how: Any) -> None:
+    run = await ff.submit(chooses, how=how.__name__)
+    await run.result()
+    assert chosen == 3 * [CHOICES[how]]
+    assert set(called.values()) <= {1}
+
+
+async def test_no_step_begins_after_its_deadline(ff: Lab) -> None:
+    await (await ff.submit(chooses, how="over_at_some_places")).result()
+    assert set(called) == {*"ab19"}
+
+
+async def test_a_run_of_an_earlier_version_keeps_its_numbers(
+    ff: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Limits that had passed were left to asyncio, and later timers of the function took their numbers."""
+    with monkeypatch.context() as earlier:
+        never = property(lambda _: False, lambda *_: None)
+        earlier.setattr(Journal, "counts_passed_limits", never, raising=False)
+        run = await ff.submit(chooses, how="over_at_all_starts")
+        await ff.advance(minutes=1)
+    steps = (await ff.backend.step.list(StepList(execution_id=run.id))).steps
+    assert [each.payload.data for each in steps if each.name.startswith(EXPIRED)] == [b'[["until",1,1]]']
+    await run.result()
+    assert chosen == 3 * [["1"]]
