@@ -221,6 +221,40 @@ async def test_a_cancelled_attempt_keeps_no_values_while_timers_refer_to_it(rig)
         await until(lambda: large() is None and attempt.steps is None and not attempt.lease.input.data)
 
 
+LEFT = {
+    "sleep": lambda ctx: ctx.sleep("nap", "1h"),
+    "signal": lambda ctx: ctx.wait_for_signal("never"),
+    "inbox": lambda ctx: ctx.inbox("mail").get(),
+    "first": lambda ctx: ctx.first("race", late="1h", never=ctx.wait_for_signal("never")),
+    "call": lambda ctx: ctx.call(child.using(delay="1h")),
+    "tries": lambda ctx: ctx.using(retries=1, backoff="1h").step("try", len, None),
+}
+
+
+@app.task
+async def leaves_a_wait(ctx: Context, wait: str, ending: str) -> None:
+    async def until_it_waits() -> None:
+        await until(lambda: ctx._run.steps.waits.is_working)
+        leftovers.append(branch)
+        if ending == "is_cancelled":
+            await asyncio.Event().wait()
+
+    branch = asyncio.create_task(LEFT[wait](ctx))
+    await ctx.step("work", until_it_waits)
+
+
+@pytest.mark.parametrize("ending", ["returns", "is_cancelled"])
+@pytest.mark.parametrize("wait", LEFT)
+async def test_a_wait_in_a_branch_ends_with_its_attempt(rig, wait, ending) -> None:
+    """Its timer would keep the attempt for as long as the worker lives."""
+    async with Worker(rig.stores, app):
+        run = await rig.submit(leaves_a_wait, wait=wait, ending=ending)
+        await until(lambda: bool(leftovers))
+        if ending == "is_cancelled":
+            await rig.stores.execution.cancel(ExecutionCancel(execution_id=run))
+        await until(leftovers[0].cancelled)
+
+
 @app.task
 async def leaves_its_context(ctx: Context) -> None:
     await ctx.step("pay", pay)
