@@ -14,6 +14,8 @@ from tests.simulator.loop import now
 
 Item = dict[str, Any]
 LOSER_ENDS_WITHIN_S = 0.5
+_BEGAN: dict[tuple[str, str], float] = {}
+"""When attempts first came to an item with a deadline."""
 
 
 def cut(item: Item) -> list[Item]:
@@ -137,10 +139,24 @@ class Branching:
         """Return the results of the steps that end within a time limit, one after the other."""
         if self.is_plain:
             return await self.do_gather(item)
+        if "counts_from" in item:
+            return await self._until_deadline(item)
         values = []
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(item["timeout"]):
                 for each in cut(item):
+                    values.append(await self.do(each))
+        return values
+
+    async def _until_deadline(self, item: Item) -> Any:
+        """Give each item a limit with the same end. It counts from this start, or from the first of the attempt."""
+        began = asyncio.get_running_loop().time()
+        if item["counts_from"] == "attempt":
+            began = _BEGAN.setdefault((self.ctx._run.lease.attempt_id, item["name"]), began)
+        values = []
+        for each in cut(item):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(began + item["timeout"]):
                     values.append(await self.do(each))
         return values
 

@@ -133,7 +133,9 @@ class _Numbered:
 
 
 class Task(_Numbered, asyncio.Task):
-    pass
+    def __init__(self, coro: Any, *, context: contextvars.Context | None = None, **options: Any) -> None:
+        self.variables = contextvars.copy_context() if context is None else context
+        super().__init__(coro, context=self.variables, **options)
 
 
 class Future(_Numbered, asyncio.Future):

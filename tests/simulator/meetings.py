@@ -111,11 +111,16 @@ def _cancel_while_sending(after_ms: int) -> list[Item]:
 
 
 def _meetings_with_operators(events: list[Event]) -> list[Event]:
-    """Return runs that an operator meets after an outer step, and after the undoing of a step with a key."""
+    """Return runs that an operator meets after an outer step, in a sleep, and after the undoing of a keyed step."""
     step = {"do": "step", "name": "step", "seconds": 0}
     slow = step | {"name": "slow", "seconds": 8}
+    nap = {"do": "sleep", "name": "nap", "seconds": 6}
     meetings = {
         "nested": ({"do": "nested", "name": "nested", "items": [step]}, {4: "save_history"}),
+        "as_completed": (
+            {"do": "as_completed", "name": "all", "items": [nap, slow | {"name": "step"}]},
+            {4: "cancel"},
+        ),
         "keyed": (step | {"keyed": 1, "undo": "before"}, {4: "cancel", 20: "rerun"}),
     }
     sample, found = json.dumps([each for each in events if each.get("id") == "r5"]), []
@@ -181,6 +186,17 @@ def sagas() -> list[Event]:
         | {"plan": [*plan, {"do": "sleep", "name": "last", "refusals": 1}]}
         | {"moves": [[2, "cancel"], [2, "rerun_from" if mail in plan else "rerun"], [2, "rerun"]]}
         for run, plan in plans.items()
+    ]
+
+
+def cancelled_twice(at: float) -> list[Event]:
+    """Return a run that a bulk cancel ends, and the same cancel again while it is undone."""
+    deed = {"do": "step", "name": "deed", "seconds": 2, "undo": "before"}
+    plan = [deed, {"do": "sleep", "name": "nap", "seconds": 8}]
+    cancel = {"op": "cancel_many", "x": 0, "page": {"limit": 100, "kind": "simple"}}
+    return [
+        {"act": "submit", "id": "twice", "namespace": "default", "kind": "simple", "t": at, "plan": plan},
+        *({"act": "operate", "namespace": "default", "t": at + after, "ops": [cancel]} for after in (3, 4)),
     ]
 
 

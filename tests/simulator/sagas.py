@@ -348,6 +348,7 @@ async def _call(app: App, ctx: Context, hop: Hop) -> list[str]:
 
 def _sagas(outcome: Any, history: History) -> Iterator[tuple[Any, set[str]]]:
     """Yield each saga with the ids below it, except after two successes, a rollback or a cut-off undoing."""
+    cancelled = {each.execution_id for each in history.requested("execution.cancel")}
     for note in history.notes["submitted"]:
         if note.act != "submit_saga" or note.run not in outcome.runs or outcome.may_be_forgotten(note.run):
             continue
@@ -359,7 +360,8 @@ def _sagas(outcome: Any, history: History) -> Iterator[tuple[Any, set[str]]]:
         }
         undoings = [each for each in below.values() if UNDOES_TAG in each.info.tags]
         is_cut = any(
-            each.state == "cancelled" or getattr(each.result, "category", "") == "process_lost"
+            (each.state == "cancelled" and each.info.execution_id in cancelled)
+            or getattr(each.result, "category", "") == "process_lost"
             for each in undoings
         )
         is_repeated = any(

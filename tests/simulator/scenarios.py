@@ -36,8 +36,20 @@ FAULTS_OF_SETUPS = (
 
 
 def draw(seed: str) -> list[Event]:
-    events, chance = _draw(seed), random.Random(f"{seed}/offbeat")
+    events, chance = _with_deadlines(seed, _draw(seed)), random.Random(f"{seed}/offbeat")
     return [_offbeat(chance, each) for each in events] if chance.random() < 0.3 else events
+
+
+def _with_deadlines(seed: str, events: list[Event]) -> list[Event]:
+    """Give some time limits a fixed end, which has passed for later items or at later starts."""
+    chance = random.Random(f"{seed}/deadlines")
+
+    def fix(item: Item) -> Item:
+        if item.get("do") == "within" and chance.random() < 0.5:
+            item["counts_from"] = chance.choice(["start", "attempt"])
+        return item
+
+    return json.loads(json.dumps(events), object_hook=fix)
 
 
 def _offbeat(chance: random.Random, event: Event) -> Event:
@@ -158,7 +170,10 @@ def _on_call(seed: str) -> list[Event]:
         page = {"limit": chance.choice([10, 100]), "order": chance.choice(["newest", "oldest"])}
         operation = {"op": name, "x": 0, "page": page | {"kind": chance.choice([None, "saga"])}}
         events.append({"act": "operate", "namespace": "default", "t": at, "ops": [operation]})
-    return events + (meetings.caught_call(at + 1) if events else [])
+    # A later rerun would revive an undoing that a cancel has stopped.
+    return events + (
+        chance.choice([meetings.caught_call, meetings.cancelled_twice])(at + 1) if events else []
+    )
 
 
 def _ambush(seed: str) -> list[Event]:

@@ -33,6 +33,7 @@ from tests.simulator import (
     bounds,
     faults,
     lateness,
+    leak_checks,
     limit_checks,
     planting,
     reader_checks,
@@ -298,6 +299,7 @@ class Simulation:
         await store_checks.check_store(self.cluster, self.history)
 
     async def _outlast_retention(self) -> None:
+        await leak_checks.check_no_branch_is_left(self.history)
         self.cluster.replaces_workers = False
         for machine in (*self.cluster.workers.values(), *self._scripted):
             machine.die()

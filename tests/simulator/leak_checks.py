@@ -1,0 +1,27 @@
+"""A check of the workers that are alive after the last run has ended."""
+
+from __future__ import annotations
+
+import asyncio
+
+from flowfabric.worker.attempt import CURRENT
+from flowfabric.worker.held_calls import await_chain
+from tests.simulator.history import History
+from tests.simulator.loop import PROCESS, pause
+
+LEFTOVERS_END_WITHIN_S = 15
+"""Steps that a cancel has not reached run to their end."""
+
+
+async def check_no_branch_is_left(history: History) -> None:
+    """No asyncio task of an ended attempt waits in the product's code. It would keep the attempt, often for ever."""
+    await pause(LEFTOVERS_END_WITHIN_S)
+    for task in asyncio.all_tasks():
+        process, attempt = task.variables.get(PROCESS), task.variables.get(CURRENT)
+        if attempt is None or not attempt.ended or process.is_dead:
+            continue
+        frames = [each.cr_frame for each in await_chain(task.get_coro())]
+        frames = [each for each in frames if not each.f_globals["__name__"].startswith("asyncio.")]
+        if frames and frames[-1].f_globals["__name__"].startswith("flowfabric."):
+            places = " > ".join(each.f_code.co_qualname for each in frames)
+            history.violate("a branch outlasts its attempt", places, attempt.lease.execution_id)
