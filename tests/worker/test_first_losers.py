@@ -62,3 +62,33 @@ async def test_a_loser_pauses_no_later_start(ff, pause) -> None:
     run = await ff.submit(loser_gets_further, pause=pause)
     await ff.advance(seconds=5)
     assert (await run.state, await run.result()) == ("completed", "asked")
+
+
+SURVIVORS = {
+    "wait": lambda ctx: ctx.wait_for_signal("paid"),
+    "sleep": lambda ctx: ctx.sleep("settle", "1h"),
+    "call": lambda ctx: ctx.call(skips_a_branch.using(delay="1h")),
+}
+
+
+@app.task(timeout="5m")
+async def loser_leaves_a_task(ctx: Context, wait: str) -> str:
+    tasks = []
+
+    async def pay() -> None:
+        tasks.append(asyncio.ensure_future(SURVIVORS[wait](ctx)))
+        await asyncio.shield(tasks[0])
+
+    label, _ = await ctx.first("source", paid=pay(), asked=ctx.step("ask", asyncio.sleep, 1))
+    await asyncio.gather(tasks[0], ctx.sleep("beside", "30m"))
+    return label
+
+
+@pytest.mark.parametrize("wait", SURVIVORS)
+async def test_a_task_that_the_cancel_does_not_reach_goes_on_at_later_starts(ff, wait) -> None:
+    """It did so when the choice was made. A start in between finds it still without an answer."""
+    run = await ff.submit(loser_leaves_a_task, wait=wait)
+    await ff.advance(hours=2)
+    if wait == "wait":
+        await run.signal("paid")
+    assert await run.result() == "asked"

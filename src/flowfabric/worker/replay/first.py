@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from datetime import datetime, timedelta
 from functools import partial
@@ -21,6 +22,7 @@ from flowfabric.client.durations import Duration, instant_ms, milliseconds
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.step import StepDone, short_name
 from flowfabric.deadlines import cancels_of
+from flowfabric.worker.branches import ROUNDS_BEFORE_PAUSE
 from flowfabric.worker.errors import PermanentError
 from flowfabric.worker.held_calls import give_up
 
@@ -40,6 +42,7 @@ class _Race:
         self.stored: str | None = stored
         """The winner of an earlier start."""
         self.winner: str | None = None
+        self.is_decided: Final = asyncio.Event()
         self.begun: int = 0
         self.tasks: dict[str, asyncio.Task[Any]] = {}
         self._owner: Final = asyncio.current_task()
@@ -64,6 +67,7 @@ class _Race:
                 for other, task in self.tasks.items():
                     if other != label and cancels_of(self._owner) <= self._cancels:
                         task.cancel()
+                self.is_decided.set()
 
 
 def is_in_branch() -> bool:
@@ -74,6 +78,16 @@ def is_in_branch() -> bool:
 def has_lost() -> bool:
     """Say whether the current task's branch lost at an earlier start, and is about to be cancelled again."""
     return any(race.winner is None and race.stored not in (None, label) for race, label in _BRANCHES.get())
+
+
+async def wait_for_cancel(meanwhile: AbstractContextManager[object]) -> None:
+    """Block a task that `has_lost`. Returns if the cancel does not reach it, as behind a shield: it went on then too."""
+    with meanwhile:
+        for race, label in _BRANCHES.get():
+            if race.stored not in (None, label):
+                await race.is_decided.wait()
+    for _ in range(ROUNDS_BEFORE_PAUSE):  # a task group passes the cancel on a round later
+        await asyncio.sleep(0)
 
 
 async def first(
