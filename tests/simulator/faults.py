@@ -104,6 +104,18 @@ async def busy_server(cluster: Cluster, chance: random.Random, seconds: float) -
         await _set_for(seconds, _any(chance, cluster.servers), round_s=chance.choice([0.002, 0.01, 0.05]))
 
 
+async def stutter(cluster: Cluster, chance: random.Random, seconds: float) -> None:
+    """Stop the whole machine between two readings of a clock. Other faults let time pass only between callbacks."""
+    share, longest_s = chance.choice([(0.02, 0.002), (0.002, 0.05), (0.000_3, 0.5), (0.000_05, 3)])
+
+    def stall_s() -> float:
+        return longest_s * chance.random() if chance.random() < share else 0.0
+
+    history = History.current
+    with history.during("freeze_worker"), history.during("freeze_server"), history.during("slow_store"):
+        await _set_for(seconds, Loop.current, stall_s=stall_s)
+
+
 async def cut_worker(cluster: Cluster, chance: random.Random, seconds: float) -> None:
     machine = _any(chance, cluster.workers)
     cluster.network.cut[machine] = chance.choice(["refused", "silent"])
@@ -302,6 +314,8 @@ async def cause(cluster: Cluster, event: dict[str, Any]) -> None:
     name = event["fault"]
     if name == "ambush":
         return await ambush(cluster, random.Random(event["x"]), event["seconds"])
+    if name == "stutter":
+        return await stutter(cluster, random.Random(event["x"]), event["seconds"] * (not cluster.url))
     if cluster.url and FAULTS[name] in ON_SIMULATED_STORE:
         return
     await pause(event["t"])

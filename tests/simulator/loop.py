@@ -197,12 +197,19 @@ class Loop(VirtualLoop):
         self._timers: list[tuple[float, int, Handle]] = []
         self._at_once = self._jumps = 0
         self._jumps_since = 0.0
+        self.stall_s: Callable[[], float] | None = None
+        """How long everything stands still before a process reads a clock."""
         super().__init__(lambda _: None)
+
+    def time(self) -> float:
+        if self.stall_s is not None and PROCESS.get() is not None:
+            self._now += self.stall_s()
+        return self._now
 
     def monotonic(self) -> float:
         """Read the clock, which moves it a little: code that waits for the rest of a deadline must get there."""
         self._now += 1e-5
-        return self._now
+        return self._now if self.stall_s is None else self.time()
 
     def create_future(self) -> Future:
         return Future(loop=self)

@@ -147,6 +147,7 @@ def _draw(seed: str) -> list[Event]:
         *_sagas(seed),
         *_on_call(seed),
         *_ambush(seed),
+        *_stutter(seed),
         *_brief_retention(seed),
     ]
 
@@ -174,6 +175,18 @@ def _on_call(seed: str) -> list[Event]:
     return events + (
         chance.choice([meetings.caught_call, meetings.cancelled_twice])(at + 1) if events else []
     )
+
+
+def _stutter(seed: str) -> list[Event]:
+    chance = random.Random(f"{seed}/stutter")
+    fault = {
+        "act": "fault",
+        "fault": "stutter",
+        "t": 0,
+        "seconds": SECONDS + 10,
+        "x": chance.randrange(10**6),
+    }
+    return [fault] * (chance.random() < 0.08)
 
 
 def _ambush(seed: str) -> list[Event]:
