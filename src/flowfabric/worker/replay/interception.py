@@ -65,12 +65,18 @@ def _create_task(
     if run.calls and args:
         note_branch(task, args[0])
     run.new_branches += 1
+    run.open_branches += 1
     run.loop.call_soon(_has_begun, run)  # just after the task's first round
+    task.add_done_callback(partial(_has_ended, run))
     return task
 
 
 def _has_begun(run: Attempt) -> None:
     run.new_branches -= 1
+
+
+def _has_ended(run: Attempt, _: object) -> None:
+    run.open_branches -= 1
 
 
 def _read_clock(loop: asyncio.AbstractEventLoop, clock: Callable[[], float]) -> float:

@@ -168,7 +168,7 @@ class Sequencer:
             return self._is_loaded and not self._is_replaying
         if not is_own or not self._last_was_own or self._calls or self._next_waiter() is not None:
             return False
-        if self._run.new_branches:  # they began before this event came, and may take names
+        if self._run.open_branches:  # they ran until this event came, and may take names or read a queue
             return False
         upcoming = iter(self._expected.items())
         first, second = next(upcoming, None), next(upcoming, None)
