@@ -34,7 +34,7 @@ LOWEST_EXTRAS := otel postgres pydantic sentry sso valkey
 NEWEST := build/newest
 NEWEST_PYTHON ?= python3.15
 NEWEST_TESTS := tests/client/test_greenlets.py tests/langgraph/test_random_graphs.py $(patsubst %,tests/worker/test_%.py,\
-	asyncio_internals failures first newer_pythons outside_steps passed_limits paused_branches random_handlers returned signature)
+	asyncio_internals failures first newer_pythons outside_steps passed_limits paused_branches random_branches random_handlers returned signature)
 IMAGE_EXTRAS := buckets otel postgres sentry sso valkey
 LOCK_FLAGS := --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url \
 	--no-emit-find-links --no-header --no-annotate $(UPGRADE)

@@ -512,7 +512,7 @@ class Sequencer:
         # A result that is read again is stored again, and has had its turn.
         if self._waiters and not any(step and self._journal.had(step.name) for step, _ in batch):
             await self._give_late_turns()
-        if self._steps.running > len(stored):  # the next turn may follow at once
+        if self._steps.running > len(stored) or self._run.open_branches:  # the next turn may follow at once
             self._let_handler_run()
         _release(stored)
 
