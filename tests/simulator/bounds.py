@@ -60,7 +60,7 @@ SMALL: dict[str, dict[str, int]] = {
         "client.family.LIVE_MAX": 2,
         "backends.sqlite.change.LOOKED_AT_MAX": 2,
     },
-    "steps": {"worker.replay.sequencer.BATCH_STEPS_MAX": 1},
+    "steps": {"worker.replay.writes.BATCH_STEPS_MAX": 1},
     "calls": {
         "backends.composed.bulk.AT_ONCE": 2,
         "worker.calls.AT_ONCE": 1,

@@ -23,6 +23,7 @@ from flowfabric.deadlines import cancels_of
 from flowfabric.worker.branches import start_aside
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.replay.timers import Site, Timer, TimerId, Timers, entry_of, timers_in
+from flowfabric.worker.replay.writes import Write, pop_batch
 from flowfabric.worker.step_records import is_budget_question, is_given_up
 
 if TYPE_CHECKING:
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
 ROUNDS: Final = 40
 """Rounds of the event loop in which an event reaches every task of the handler that awaits it."""
 THREAD_ROUNDS: Final = 6
+ENDING_ROUNDS: Final = 2
+"""Rounds in which a branch that only awaits its step ends, as under `gather`."""
 THREADS_ACT_WITHIN_S: Final = 0.02
 """Time between two turns for the threads of a plain function, which the event loop does not see."""
 PATIENCE_MIN_S: Final = 0.01
@@ -39,8 +42,6 @@ PATIENCE_FACTOR: Final = 3
 """A branch may take this many times as long as before to request a stored event."""
 CALL_ROUNDS_MAX: Final = 20
 """Instant calls in a row that a turn waits for. A handler may make them until it gets that very turn."""
-BATCH_STEPS_MAX: Final = 1_000
-BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
 
 Turn = tuple[int, ...]
 """Lower turns come first: stored events begin with 0, arrivals with 1."""
@@ -49,7 +50,6 @@ LAST: Final[Turn] = (3,)
 """Comes when every branch of the handler blocks."""
 Value = TypeVar("Value")
 _IS_INSTANT: Final = ContextVar("flowfabric_is_instant", default=False)
-_Write = tuple[StepDone | None, "asyncio.Future[None]"]
 
 
 def stored_turn(step: StepInfo) -> Turn:
@@ -97,8 +97,8 @@ class Sequencer:
         """Only the handler's own task has requested events."""
         self._last_was_own: bool = True
         self._overtaken: dict[str | TimerId, str] = {}
-        self._unstored: deque[_Write] = deque()
-        self._notes: deque[_Write] = deque()
+        self._unstored: deque[Write] = deque()
+        self._notes: deque[Write] = deque()
         """Unstored entries that are no events."""
         self._busy: int = 0
         """Instant calls that wait for the store."""
@@ -294,7 +294,7 @@ class Sequencer:
                 await self._let_handler_run()
 
     async def _store_notes(self) -> None:
-        _release(await self._write(_pop_batch(self._notes)))
+        _release(await self._write(pop_batch(self._notes)))
 
     # Timers -------------------------------------------------------------------------------------------------------
 
@@ -505,18 +505,23 @@ class Sequencer:
 
     async def _store_turn(self) -> None:
         """Store the steps that have finished, and release them."""
-        stored = await self._write(batch := _pop_batch(self._unstored))
+        stored = await self._write(batch := pop_batch(self._unstored))
         if self._countdown is not None:
             await self._countdown
         await self._end_calls()
         # A result that is read again is stored again, and has had its turn.
         if self._waiters and not any(step and self._journal.had(step.name) for step, _ in batch):
             await self._give_late_turns()
-        if self._steps.running > len(stored) or self._run.open_branches:  # the next turn may follow at once
+        if self._steps.running > len(stored):  # the next turn may follow at once
             self._let_handler_run()
         _release(stored)
+        for _ in range(ENDING_ROUNDS):
+            if self._run.open_branches:
+                await asyncio.sleep(0)
+        if self._run.open_branches:  # so may that of a step which one of them begins now
+            self._let_handler_run()
 
-    async def _write(self, batch: list[_Write]) -> list[asyncio.Future[None]]:
+    async def _write(self, batch: list[Write]) -> list[asyncio.Future[None]]:
         """Store entries in one call, after the expired timers. Return their waiters, or pass them the error."""
         steps = [step for step, _ in batch if step is not None]
         if self.expired:
@@ -569,19 +574,6 @@ class Sequencer:
         if not woken.done():  # on a busy event loop the handler's I/O may have ended in the same round
             await self._let_handler_run()
         return woken.done()
-
-
-def _pop_batch(writes: deque[_Write]) -> list[_Write]:
-    batch: list[_Write] = []
-    size = 0
-    while writes:
-        step = writes[0][0]
-        size += len(step.payload.data) if step is not None else 0
-        # A waiter without a step stays with the failure before it, which has no other way into its turn.
-        if step is not None and batch and (size > BATCH_BYTES_MAX or len(batch) >= BATCH_STEPS_MAX):
-            break
-        batch.append(writes.popleft())
-    return batch
 
 
 def _release(waiters: list[asyncio.Future[None]]) -> None:

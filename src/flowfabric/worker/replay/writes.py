@@ -1,0 +1,29 @@
+"""Entries that wait to be stored, and how many of them go into one call."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import Final
+
+from flowfabric.contract.step import StepDone
+
+BATCH_STEPS_MAX: Final = 1_000
+BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
+
+Write = tuple[StepDone | None, asyncio.Future[None]]
+"""An entry and its waiter. Without an entry, the waiter waits for the entries before it."""
+
+
+def pop_batch(writes: deque[Write]) -> list[Write]:
+    """Take the entries of one call."""
+    batch: list[Write] = []
+    size = 0
+    while writes:
+        step = writes[0][0]
+        size += len(step.payload.data) if step is not None else 0
+        # A waiter without a step stays with the failure before it, which has no other way into its turn.
+        if step is not None and batch and (size > BATCH_BYTES_MAX or len(batch) >= BATCH_STEPS_MAX):
+            break
+        batch.append(writes.popleft())
+    return batch
