@@ -119,7 +119,7 @@ async def test_a_limit_asks_the_loop_whether_it_has_passed(monkeypatch: pytest.M
     with monkeypatch.context() as patch:
         patch.setattr(loop, "time", lambda: callers.append(sys._getframe(1).f_code) or -math.inf)
         patch.setattr(loop, "call_at", lambda *_, **__: callers.append(sys._getframe(1).f_code))
-        async with asyncio.timeout_at(0):
+        async with asyncio.timeout_at(0):  # noqa: ASYNC100 -- entering it is the point
             pass
     assert callers == 2 * [asyncio.Timeout.reschedule.__code__]
 

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from flowfabric import App, Context
+from flowfabric.contract.attempt import AttemptReadLog
 from flowfabric.contract.step import StepList
 from flowfabric.testing import Lab
 from flowfabric.worker.journal import Journal
@@ -69,6 +70,13 @@ async def over_at_all_starts(ctx: Context) -> Any:
     return await until(ctx, await ctx.step("now", now), 0)
 
 
+async def without_a_limit(ctx: Context) -> Any:
+    async def branch() -> str:
+        return await asyncio.create_task(ctx.step("a", work, "a", 1))
+
+    return await asyncio.wait_for(branch(), None)
+
+
 async def around_a_wait(ctx: Context) -> Any:
     with suppress(TimeoutError):
         async with asyncio.timeout(0):
@@ -90,6 +98,7 @@ CHOICES = {
     over_at_the_first_start: [*"a1"],
     over_at_some_places: [*"a1"],
     over_at_all_starts: ["1"],
+    without_a_limit: "a",
     around_a_wait: "no answer",
     around_an_open_wait: "no answer",
 }
@@ -128,3 +137,22 @@ async def test_a_run_of_an_earlier_version_keeps_its_numbers(
     assert [each.payload.data for each in steps if each.name.startswith(EXPIRED)] == [b'[["until",1,1]]']
     await run.result()
     assert chosen == 3 * [["1"]]
+
+
+@app.task
+async def waits_for(ctx: Context, least_s: float) -> str:
+    left_s = await ctx.step("now", now) + 60 - await now()
+    try:
+        found = await asyncio.wait_for(ctx.step("a", work, "a", 1), max(left_s, least_s))
+    except TimeoutError:
+        found = "late"
+    await ctx.sleep("once more", "1h")
+    return found
+
+
+@pytest.mark.parametrize("least_s", [0, 0.001])
+async def test_wait_for_needs_some_time_or_warns(ff: Lab, least_s: float) -> None:
+    run = await ff.submit(waits_for, least_s)
+    assert await run.result() == ("a" if least_s else "late")
+    log = await ff.backend.attempt.read_log(AttemptReadLog(execution_id=run.id, attempt_index=0))
+    assert ["has no time left" in line.text for line in log.lines] == ([] if least_s else [True])

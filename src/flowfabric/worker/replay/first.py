@@ -81,7 +81,7 @@ def has_lost() -> bool:
 
 
 async def wait_for_cancel(meanwhile: AbstractContextManager[object]) -> None:
-    """Block a task that `has_lost`. Returns if the cancel does not reach it, as behind a shield: it went on then too."""
+    """Block a task that `has_lost`. Return if no cancel reaches it, as behind a shield: it went on before, too."""
     with meanwhile:
         for race, label in _BRANCHES.get():
             if race.stored not in (None, label):

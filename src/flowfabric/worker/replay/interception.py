@@ -19,6 +19,7 @@ from flowfabric.worker.attempt import HANDLED, Attempt, handled_error
 from flowfabric.worker.branches import INTERCEPTED
 from flowfabric.worker.held_calls import note_branch
 from flowfabric.worker.in_step import is_in_step
+from flowfabric.worker.replay.outside_steps import warn_if_out_of_time
 from flowfabric.worker.replay.timers import site_of
 from flowfabric.worker.steps import steps_of
 
@@ -59,6 +60,7 @@ def _create_task(
         task = create(*args, **options)
     finally:
         HANDLED.reset(former)
+    warn_if_out_of_time(run, sys._getframe(1))  # pyright: ignore[reportPrivateUsage] -- documented
     if run.branches is None:
         run.branches = WeakKeyDictionary()
     run.branches[task] = asyncio.current_task(run.loop)

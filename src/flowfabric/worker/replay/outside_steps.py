@@ -1,4 +1,4 @@
-"""Warnings about work and time limits outside of steps that a wait cuts off.
+"""Warnings about work and time limits outside of steps that a wait cuts off, or that a later start finds over.
 
 Only steps keep a handler running. A branch that sleeps or does I/O by itself stands still until the wait has ended,
 and so does a wait whose answer that branch was to request. The warnings change no decision.
@@ -7,8 +7,10 @@ and so does a wait whose answer that branch was to request. The warnings change 
 from __future__ import annotations
 
 import asyncio
+import traceback
 from collections.abc import Collection, Iterable, Iterator
 from functools import cache
+from itertools import islice
 from pathlib import PurePath
 from types import FrameType
 from typing import Final
@@ -19,6 +21,8 @@ from flowfabric.worker.replay.timers import Timer
 from flowfabric.worker.task_output import TaskLog
 
 _LIBRARY_FOLDERS: Final = {"site-packages", "dist-packages"}
+_FRAMES_TO_WAIT_FOR: Final = 3
+"""It calls `create_task` through one or two forms of `ensure_future`."""
 _FIRST: Final = "flowfabric.worker.replay.first"
 _TRACERS: Final = ("opentelemetry.", "sentry_sdk.")
 """They wrap the coroutine of every task."""
@@ -56,6 +60,23 @@ def warn_if_cut_off(
                 "Make it a step, or use ctx.sleep"
             )
             return
+
+
+def warn_if_out_of_time(run: Attempt, creator: FrameType) -> None:
+    """Warn if `asyncio.wait_for` creates a task with no time left, where an earlier start may have had some.
+
+    It cancels the task before that begins, and sets no timer. So the handler loses the stored results inside.
+    """
+    steps = run.steps
+    if steps is None or run.is_past or steps.journal.kept is None or not steps.journal.kept.steps:
+        return
+    for frame, _ in islice(traceback.walk_stack(creator), _FRAMES_TO_WAIT_FOR):
+        seconds = frame.f_locals["timeout"] if frame.f_code is asyncio.wait_for.__code__ else None
+        if seconds is not None and seconds <= 0 and (not steps.names or steps.sequencer.is_behind):
+            TaskLog(run).warning(
+                "asyncio.wait_for has no time left, so it skips its work, also steps that the run has done. The task "
+                "may take another way than before: use asyncio.timeout, or pass max(seconds, 0.001)"
+            )
 
 
 def _work_of(task: Task, app: str, *, is_main: bool, has_waiting_branch: bool) -> str:
