@@ -156,3 +156,28 @@ async def test_wait_for_needs_some_time_or_warns(ff: Lab, least_s: float) -> Non
     assert await run.result() == ("a" if least_s else "late")
     log = await ff.backend.attempt.read_log(AttemptReadLog(execution_id=run.id, attempt_index=0))
     assert ["has no time left" in line.text for line in log.lines] == ([] if least_s else [True])
+
+
+POLL = """
+async def poll():
+    with suppress(TimeoutError):
+        async with asyncio.timeout(0):
+            await asyncio.Event().wait()
+"""
+
+
+@app.task
+async def uses_a_library(ctx: Context, module: str) -> None:
+    names = {"__name__": module, "asyncio": asyncio, "suppress": suppress}
+    exec(compile(POLL, "/site-packages/polling.py", "exec"), names)
+    await names["poll"]()
+    await ctx.step("a", work, "a", 0)
+
+
+@pytest.mark.parametrize(("module", "entries"), [("driver", 0), ("tests.installed", 1)])
+async def test_the_poll_of_a_library_is_no_event(ff: Lab, module: str, entries: int) -> None:
+    """The task's own package may be installed too."""
+    run = await ff.submit(uses_a_library, module)
+    await run.result()
+    steps = (await ff.backend.step.list(StepList(execution_id=run.id))).steps
+    assert sum(each.name.startswith(EXPIRED) for each in steps) == entries

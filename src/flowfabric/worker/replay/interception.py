@@ -19,8 +19,8 @@ from flowfabric.worker.attempt import HANDLED, Attempt, handled_error
 from flowfabric.worker.branches import INTERCEPTED
 from flowfabric.worker.held_calls import note_branch
 from flowfabric.worker.in_step import is_in_step
-from flowfabric.worker.replay.outside_steps import warn_if_out_of_time
-from flowfabric.worker.replay.timers import site_of
+from flowfabric.worker.replay.outside_steps import is_own_code, warn_if_out_of_time
+from flowfabric.worker.replay.timers import find_setter, site_of
 from flowfabric.worker.steps import steps_of
 
 Value = TypeVar("Value")
@@ -28,8 +28,8 @@ Schedule = Callable[..., asyncio.TimerHandle]
 _SETS_LIMIT: Final = asyncio.Timeout.reschedule.__code__
 
 
-async def with_timers(run: Attempt, handler: Awaitable[Value]) -> Value:
-    """Await a handler. Its timers become events of the run, also those of the tasks that it creates."""
+async def with_timers(run: Attempt, function: object, handler: Awaitable[Value]) -> Value:
+    """Await the call of a task function. Its timers and those of its branches become events of the run."""
     loop = run.loop
     if not hasattr(loop, "flowfabric_timers"):
         for name in ("call_at", "call_later"):
@@ -37,6 +37,7 @@ async def with_timers(run: Attempt, handler: Awaitable[Value]) -> Value:
         setattr(loop, "time", partial(_read_clock, loop, loop.time))  # noqa: B010 -- a method
         setattr(loop, "create_task", partial(_create_task, loop, loop.create_task))  # noqa: B010 -- a method
         setattr(loop, "flowfabric_timers", True)  # noqa: B010 -- no attribute of its type
+    run.module = getattr(function, "__module__", None) or ""
     INTERCEPTED.set(run)
     return await handler
 
@@ -85,12 +86,14 @@ def _read_clock(loop: asyncio.AbstractEventLoop, clock: Callable[[], float]) -> 
     """Return the loop's time, but hide it from a handler's `asyncio.Timeout`.
 
     A limit that has passed would set no timer. It may have passed at one start only: by a fixed deadline, or a stall.
+    Libraries see the time: they poll their connections with a limit of 0, and not equally often at each start.
     """
-    if INTERCEPTED.get() is not None and sys._getframe(1).f_code is _SETS_LIMIT:  # pyright: ignore[reportPrivateUsage] -- documented
-        run = _calling_attempt(loop)
-        if run is not None and (run.steps is None or run.steps.journal.counts_passed_limits):
-            return -math.inf
-    return clock()
+    if INTERCEPTED.get() is None or (caller := sys._getframe(1)).f_code is not _SETS_LIMIT:  # pyright: ignore[reportPrivateUsage] -- documented
+        return clock()
+    run, setter = _calling_attempt(loop), find_setter(caller)
+    if run is None or (run.steps is not None and not run.steps.journal.counts_passed_limits):
+        return clock()
+    return -math.inf if setter is None or is_own_code(setter, run.module.partition(".")[0]) else clock()
 
 
 def _set_timer(

@@ -21,6 +21,7 @@ from flowfabric.worker.replay.timers import Timer
 from flowfabric.worker.task_output import TaskLog
 
 _LIBRARY_FOLDERS: Final = {"site-packages", "dist-packages"}
+_WAIT_FOR: Final = asyncio.wait_for.__code__
 _FRAMES_TO_WAIT_FOR: Final = 3
 """It calls `create_task` through one or two forms of `ensure_future`."""
 _FIRST: Final = "flowfabric.worker.replay.first"
@@ -71,7 +72,7 @@ def warn_if_out_of_time(run: Attempt, creator: FrameType) -> None:
     if steps is None or run.is_past or steps.journal.kept is None or not steps.journal.kept.steps:
         return
     for frame, _ in islice(traceback.walk_stack(creator), _FRAMES_TO_WAIT_FOR):
-        seconds = frame.f_locals["timeout"] if frame.f_code is asyncio.wait_for.__code__ else None
+        seconds = frame.f_locals["timeout"] if frame.f_code is _WAIT_FOR else None
         if seconds is not None and seconds <= 0 and (not steps.names or steps.sequencer.is_behind):
             TaskLog(run).warning(
                 "asyncio.wait_for has no time left, so it skips its work, also steps that the run has done. The task "
@@ -89,7 +90,7 @@ def _work_of(task: Task, app: str, *, is_main: bool, has_waiting_branch: bool) -
         and _module_of(frames[0]) != _FIRST
     ):
         return ""  # a task of the engine, which may call the program's own stores
-    last = max((at for at, frame in enumerate(frames) if _is_own(frame, app)), default=-1)
+    last = max((at for at, frame in enumerate(frames) if is_own_code(frame, app)), default=-1)
     inner = [frame for frame in frames[last + 1 :] if _module_of(frame) != _FIRST]
     if not inner or any(_module_of(frame).startswith("flowfabric.") for frame in inner):
         return ""
@@ -118,7 +119,7 @@ def _module_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__"))
 
 
-def _is_own(frame: FrameType, app: str) -> bool:
+def is_own_code(frame: FrameType, app: str) -> bool:
     """Say whether a frame is the program's. The package of the task may be installed as libraries are."""
     package = _module_of(frame).partition(".")[0]
     return package == app or (package != "flowfabric" and not _is_library(frame.f_code.co_filename))

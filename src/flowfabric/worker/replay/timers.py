@@ -128,8 +128,8 @@ class Timers:
 def site_of(frames: Iterable[tuple[FrameType, int]]) -> Site | None:
     """Return the handler's innermost place in frames that lead out of asyncio; None if they are not the handler's.
 
-    This is the only function that depends on asyncio's insides: the names of its modules. Released journals identify
-    timers by the function's name, so that must not change.
+    Only this function and `find_setter` depend on asyncio's insides: the names of its modules. Released journals
+    identify timers by the function's name, so that must not change.
     """
     site: Site | None = None
     for frame, line in frames:
@@ -145,6 +145,13 @@ def site_of(frames: Iterable[tuple[FrameType, int]]) -> Site | None:
                 return None
             site = site if site.function else Site(frame.f_code.co_qualname, line, site.is_sleep)
     return site
+
+
+def find_setter(frame: FrameType | None) -> FrameType | None:
+    """Return the frame on whose behalf asyncio sets a timer; None in a task that runs one of its functions directly."""
+    while frame is not None and frame.f_globals.get("__name__") in _TRANSPARENT_MODULES:
+        frame = frame.f_back
+    return None if frame is None or frame.f_globals.get("__name__") in _OUTERMOST_MODULES else frame
 
 
 def timer_behind(error: BaseException, expired: Sequence[Timer]) -> Timer | None:
