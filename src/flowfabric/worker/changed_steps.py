@@ -249,6 +249,16 @@ def renaming(name: str, former: str) -> StepDone:
     return StepDone(name=_beside(name, _FORMER), payload=Payload(msgspec.json.encode(former), NOTE))
 
 
+def _find_skipped(steps: Steps, kept: StoredJournal) -> str | None:
+    """Return a stored step that this start has not requested."""
+    for name, step in kept.steps.items():
+        is_optional = name in kept.after_failures or name_inside(name) in kept.steps
+        is_optional |= name_given_up(name, 1) in kept.steps or name.startswith("first of ")
+        if _is_handlers(step) and not is_optional and not steps.was_requested(tried_name(name, kept.steps)):
+            return name
+    return None
+
+
 def warn(run: Attempt, error: BaseException | None) -> None:
     """Warn in the run's log if this start of the handler has departed from the journal. It has ended with `error`."""
     steps: Steps | None = run.steps
@@ -257,6 +267,11 @@ def warn(run: Attempt, error: BaseException | None) -> None:
         return
     if steps.reuse is not None and not isinstance(error, Exception):
         TaskLog(run).warning(f"the task went on after this error, and the step did not run: {steps.reuse}")
+    if run.ran_out_of_time and (skipped := _find_skipped(steps, kept)) is not None:
+        TaskLog(run).warning(
+            f"asyncio.wait_for has no time left, and the task has skipped {skipped!r}, which this run has done. It may "
+            "take another way than before: use asyncio.timeout, or pass max(seconds, 0.001)"
+        )
     for name, other in steps.reordered.items():
         if name not in kept.after_failures and (name not in kept.steps or _is_handlers(kept.steps[name])):
             TaskLog(run).warning(

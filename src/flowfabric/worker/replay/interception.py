@@ -19,7 +19,7 @@ from flowfabric.worker.attempt import HANDLED, Attempt, handled_error
 from flowfabric.worker.branches import INTERCEPTED
 from flowfabric.worker.held_calls import note_branch
 from flowfabric.worker.in_step import is_in_step
-from flowfabric.worker.replay.outside_steps import is_own_code, warn_if_out_of_time
+from flowfabric.worker.replay.outside_steps import is_out_of_time, is_own_code
 from flowfabric.worker.replay.timers import find_setter, site_of
 from flowfabric.worker.steps import steps_of
 
@@ -61,7 +61,8 @@ def _create_task(
         task = create(*args, **options)
     finally:
         HANDLED.reset(former)
-    warn_if_out_of_time(run, sys._getframe(1))  # pyright: ignore[reportPrivateUsage] -- documented
+    if run.lease.lease_epoch > 1 and is_out_of_time(sys._getframe(1)):  # pyright: ignore[reportPrivateUsage] -- documented
+        run.ran_out_of_time = True
     if run.branches is None:
         run.branches = WeakKeyDictionary()
     run.branches[task] = asyncio.current_task(run.loop)

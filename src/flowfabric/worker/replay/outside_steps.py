@@ -63,21 +63,11 @@ def warn_if_cut_off(
             return
 
 
-def warn_if_out_of_time(run: Attempt, creator: FrameType) -> None:
-    """Warn if `asyncio.wait_for` creates a task with no time left, where an earlier start may have had some.
-
-    It cancels the task before that begins, and sets no timer. So the handler loses the stored results inside.
-    """
-    steps = run.steps
-    if steps is None or run.is_past or steps.journal.kept is None or not steps.journal.kept.steps:
-        return
-    for frame, _ in islice(traceback.walk_stack(creator), _FRAMES_TO_WAIT_FOR):
-        seconds = frame.f_locals["timeout"] if frame.f_code is _WAIT_FOR else None
-        if seconds is not None and seconds <= 0 and (not steps.names or steps.sequencer.is_behind):
-            TaskLog(run).warning(
-                "asyncio.wait_for has no time left, so it skips its work, also steps that the run has done. The task "
-                "may take another way than before: use asyncio.timeout, or pass max(seconds, 0.001)"
-            )
+def is_out_of_time(creator: FrameType) -> bool:
+    """Say whether `asyncio.wait_for` creates a task with no time left. It cancels that unstarted, and sets no timer."""
+    frames = (frame for frame, _ in islice(traceback.walk_stack(creator), _FRAMES_TO_WAIT_FOR))
+    seconds = next((frame.f_locals["timeout"] for frame in frames if frame.f_code is _WAIT_FOR), None)
+    return seconds is not None and seconds <= 0
 
 
 def _work_of(task: Task, app: str, *, is_main: bool, has_waiting_branch: bool) -> str:
