@@ -186,18 +186,24 @@ def left_of(steps: Steps, *, are_waits: bool = False) -> list[str]:
     kept = steps.journal.kept
     if kept is None or UNDOES_TAG in steps.run.lease.tags:  # no code of a task orders the steps of an undoing
         return []
-    found: dict[str, str] = {}
-    for name in steps.sequencer.passed_by:
-        step, base = kept.steps.get(name), tried_name(name, kept.steps)
-        if step is None or not _is_handlers(step) or steps.was_requested(base) or name in steps.decided:
-            continue
-        is_optional = name in kept.after_failures or name_inside(name) in kept.steps
-        # It was cancelled while it was being stored, so this start may cancel it before it begins.
-        is_optional |= kept.steps.get(name_given_up(name, 1), step).number > step.number
-        is_optional |= name.startswith("first of ") and name.endswith(": at once")  # no work was done for it
-        if (name in kept.waitpoints) is are_waits and not is_optional:
-            found[base] = name  # of several tries the last one
+    found = {  # of several tries the last one
+        tried_name(name, kept.steps): name
+        for name in steps.sequencer.passed_by
+        if (name in kept.waitpoints) is are_waits and _is_skipped(steps, kept, name)
+    }
     return sorted(found.values(), key=lambda name: kept.steps[name].number)
+
+
+def _is_skipped(steps: Steps, kept: StoredJournal, name: str) -> bool:
+    """Say whether this start has not requested a stored step or wait that unchanged code requests."""
+    step, base = kept.steps.get(name), tried_name(name, kept.steps)
+    if step is None or not _is_handlers(step) or steps.was_requested(base) or name in steps.decided:
+        return False
+    is_optional = name in kept.after_failures or name_inside(name) in kept.steps
+    # It was cancelled while it was being stored, so this start may cancel it before it begins.
+    is_optional |= kept.steps.get(name_given_up(name, 1), step).number > step.number
+    is_optional |= name.startswith("first of ") and name.endswith(": at once")  # no work was done for it
+    return not is_optional
 
 
 def _is_handlers(step: StepInfo) -> bool:
@@ -249,16 +255,6 @@ def renaming(name: str, former: str) -> StepDone:
     return StepDone(name=_beside(name, _FORMER), payload=Payload(msgspec.json.encode(former), NOTE))
 
 
-def _find_skipped(steps: Steps, kept: StoredJournal) -> str | None:
-    """Return a stored step that this start has not requested."""
-    for name, step in kept.steps.items():
-        is_optional = name in kept.after_failures or name_inside(name) in kept.steps
-        is_optional |= name_given_up(name, 1) in kept.steps or name.startswith("first of ")
-        if _is_handlers(step) and not is_optional and not steps.was_requested(tried_name(name, kept.steps)):
-            return name
-    return None
-
-
 def warn(run: Attempt, error: BaseException | None) -> None:
     """Warn in the run's log if this start of the handler has departed from the journal. It has ended with `error`."""
     steps: Steps | None = run.steps
@@ -267,10 +263,10 @@ def warn(run: Attempt, error: BaseException | None) -> None:
         return
     if steps.reuse is not None and not isinstance(error, Exception):
         TaskLog(run).warning(f"the task went on after this error, and the step did not run: {steps.reuse}")
-    if run.ran_out_of_time and (skipped := _find_skipped(steps, kept)) is not None:
+    if run.ran_out_of_time and (skipped := [name for name in kept.steps if _is_skipped(steps, kept, name)]):
         TaskLog(run).warning(
-            f"asyncio.wait_for has no time left, and the task has skipped {skipped!r}, which this run has done. It may "
-            "take another way than before: use asyncio.timeout, or pass max(seconds, 0.001)"
+            f"asyncio.wait_for has no time left, and the task has skipped {skipped[0]!r}, which this run has done. It "
+            "may take another way than before: use asyncio.timeout, or pass max(seconds, 0.001)"
         )
     for name, other in steps.reordered.items():
         if name not in kept.after_failures and (name not in kept.steps or _is_handlers(kept.steps[name])):
