@@ -10,7 +10,14 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Final
 
-from flowfabric.contract.errors import OutcomeUnknown, Refused, RequestTimeout, ResourceExhausted, Unavailable
+from flowfabric.contract.errors import (
+    ExecutionNotFound,
+    OutcomeUnknown,
+    Refused,
+    RequestTimeout,
+    ResourceExhausted,
+    Unavailable,
+)
 
 TRANSIENT: Final = (Unavailable, ResourceExhausted, RequestTimeout)
 
@@ -35,3 +42,14 @@ def after_change(change: str) -> Generator[None]:
         raise
     except TRANSIENT as error:
         raise OutcomeUnknown(f"{change}, then: {error.message}", **error.details) from error
+
+
+@contextmanager
+def after_creating() -> Generator[None]:
+    """Surround decisions about new runs. A failover may have lost them, and a repetition creates them again."""
+    try:
+        yield
+    except ExecutionNotFound as error:
+        raise OutcomeUnknown(
+            "the store has lost runs that it had just created: repeat the request"
+        ) from error

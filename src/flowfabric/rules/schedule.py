@@ -313,7 +313,8 @@ def _start(view: View, execution_id: ExecutionId, held: PendingRun, *, goes_on: 
     if carrier is None or plan is None or plan.queue[:1] != (held.at_ms,):
         _drop(view, run)
         return None
-    if plan.pause is not None:
+    # A failover may have lost the run. The schedule then falls due again, and creates it anew.
+    if plan.pause is not None or run is None:
         return None
     if plan.says.overlap is Overlap.CANCEL:
         _cancel_live(view, carrier, plan)
@@ -335,23 +336,21 @@ def _run_of(view: View, held: PendingRun) -> Subject | None:
     return view.get(held.create.execution_id)
 
 
-def _begin(view: View, carrier: Subject, plan: Plan, run: Subject | None, at_ms: int) -> Plan:
-    if run is not None:
-        last = LastRun(uuid=pack_uuid(run.id), at_ms=at_ms)
-        if _is_held(run):
-            if run.is_ended and (again := rerun(run.loaded, view.now_ms, "schedule", is_counted=False)):
-                run.take(again)
-            run.set(
-                state=ELIGIBLE[AttemptState.PENDING_FIRST_ATTEMPT],
-                eligible_since_ms=view.now_ms,
-                not_before_ms=None,
-                run_started_at_ms=view.now_ms,
-                deadline_at_ms=deadline_ms(run.definition.policy, None, view.now_ms),
-            )
-            run.relate(schedule=carrier.id)
-        is_asked = plan.says.overlap is not Overlap.ALLOW
-        plan = replace(plan, live=(*plan.live, last.uuid) if is_asked else (), last=last)
-    return replace(plan, problem="")
+def _begin(view: View, carrier: Subject, plan: Plan, run: Subject, at_ms: int) -> Plan:
+    if _is_held(run):
+        if run.is_ended and (again := rerun(run.loaded, view.now_ms, "schedule", is_counted=False)):
+            run.take(again)
+        run.set(
+            state=ELIGIBLE[AttemptState.PENDING_FIRST_ATTEMPT],
+            eligible_since_ms=view.now_ms,
+            not_before_ms=None,
+            run_started_at_ms=view.now_ms,
+            deadline_at_ms=deadline_ms(run.definition.policy, None, view.now_ms),
+        )
+        run.relate(schedule=carrier.id)
+    last = LastRun(uuid=pack_uuid(run.id), at_ms=at_ms)
+    live = () if plan.says.overlap is Overlap.ALLOW else (*plan.live, last.uuid)
+    return replace(plan, live=live, last=last, problem="")
 
 
 def _is_held(run: Subject) -> bool:
@@ -412,9 +411,11 @@ def _check_free(view: View, carrier: Subject, plan: Plan, command: ScheduleTrigg
 def trigger(
     view: View, execution_id: ExecutionId, command: ScheduleTrigger, held: PendingRun
 ) -> ScheduleNotFound | ScheduleBusy | None:
-    """Let a triggered run begin; return the refusal when another one was faster."""
+    """Let a triggered run begin; return the refusal when another one was faster. Refuses: `execution_not_found`."""
     run = _run_of(view, held)
-    if run is None or not _is_held(run):
+    if run is None:
+        raise ExecutionNotFound
+    if not _is_held(run):
         return None
     try:
         carrier, plan = _the(view, execution_id)

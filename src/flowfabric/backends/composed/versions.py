@@ -28,7 +28,7 @@ from flowfabric.contract.ids import ExecutionId, Kind, LeaseId, Namespace, Worke
 from flowfabric.contract.lease import Lease, LeaseClaim, LeasesClaimed
 from flowfabric.contract.limit import BOOK_LANE, book_id, book_of
 from flowfabric.contract.states import OwnershipState
-from flowfabric.contract.transient import suppress_refusal
+from flowfabric.contract.transient import after_creating, suppress_refusal
 from flowfabric.contract.versions import (
     VersionInfo,
     VersionList,
@@ -234,9 +234,10 @@ async def retire_version(decided: Decider, command: VersionRetire) -> VersionsRe
     await create_hidden(
         decided, keeper, Namespace("flowfabric/versions"), BOOK_LANE, Kind("flowfabric/versions")
     )
-    retired = await decided.together(
-        [keeper], lambda view: rules.retire(view, keeper, command), (rules.RETIRED_KEY,)
-    )
+    with after_creating():
+        retired = await decided.together(
+            [keeper], lambda view: rules.retire(view, keeper, command), (rules.RETIRED_KEY,)
+        )
     return VersionsRetired(retired=retired)
 
 

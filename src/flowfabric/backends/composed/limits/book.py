@@ -25,6 +25,7 @@ from flowfabric.contract.execution import ExecutionDescribe, Loaded
 from flowfabric.contract.ids import ExecutionId, Namespace
 from flowfabric.contract.limit import BOOK_KIND, BOOK_LANE, Holder, book_id
 from flowfabric.contract.states import EligibilityState, OwnershipState
+from flowfabric.contract.transient import after_creating
 from flowfabric.rules import admission, limit_lines
 from flowfabric.rules.admission import Admit, Release
 from flowfabric.rules.decision import Decision
@@ -273,7 +274,8 @@ class SharedBook:
         except ExecutionNotFound:
             if not any(request.creates for request in _requests(batch)):
                 raise
-            await create_hidden(self._decided, execution_id, BOOKS, BOOK_LANE, BOOK_KIND)
+        await create_hidden(self._decided, execution_id, BOOKS, BOOK_LANE, BOOK_KIND)
+        with after_creating():
             return await self._decided.answer(question())
 
     # Holders whose release never came -----------------------------------------------------------------------------
