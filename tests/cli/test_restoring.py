@@ -14,15 +14,17 @@ from pathlib import Path
 import pytest
 
 from flowfabric import backends
-from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.change import ChangePage, ChangeRead
+from flowfabric.contract.execution import ExecutionCreate
+from flowfabric.contract.ids import ExecutionId, Kind, Lane
 from flowfabric.provision.postgres import MAKER, find_binaries
 from flowfabric.provision.valkey import ValkeyServer
-from tests.backends.working import claim
+from tests.backends.working import claim, create_many
 from tests.cli.running import APP, answer, environment, flowfabric
 from tests.postgres.session import own_database
 
 Lost = tuple[str, Path, Callable[[], str]]
-"""A store's URL, where its backup goes, and what makes that and loses the store: it returns the URL of the next one."""
+"""A store's URL, where its backup goes, and a function that makes the backup and returns the URL of the next store."""
 
 
 def programs() -> Path:
@@ -50,8 +52,6 @@ def lost(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Lost]:
 
         def lose() -> str:
             answer("admin", "backup", copy, "--store", url)
-            for left in tmp_path.glob("work.db*"):
-                left.unlink() if left.is_file() else shutil.rmtree(left)
             return url
 
         yield url, copy, lose
@@ -89,6 +89,17 @@ async def hold(url: str) -> ExecutionId:
         await backend.close()
 
 
+async def follow(url: str, after: str | None, creates: int) -> ChangePage:
+    """Create some runs while another reader follows the changes, then read on from a cursor or from their start."""
+    backend = await backends.connect(url)
+    try:
+        start = (await backend.change.read(ChangeRead())).next_cursor
+        await create_many(backend, [ExecutionCreate(kind=Kind("k"), lane=Lane("other"))] * creates)
+        return await backend.change.read(ChangeRead(after=after or start, wait_ms=10_000))
+    finally:
+        await backend.close()
+
+
 def test_restored_work_goes_on(lost: Lost, tmp_path: Path) -> None:
     """What was running at the backup is named and runs again, what waited runs, and what came later is gone."""
     url, backup, lose = lost
@@ -98,11 +109,16 @@ def test_restored_work_goes_on(lost: Lost, tmp_path: Path) -> None:
     ]
     held = asyncio.run(hold(url))
     next_url = lose()
+    # The first Valkey server is gone by now. test_changes.py has its feed.
+    cursor = None if url.startswith("valkey") else asyncio.run(follow(url, None, 2)).next_cursor
+    for left in tmp_path.glob("work.db*"):
+        left.unlink() if left.is_file() else shutil.rmtree(left)
     found = answer("admin", "restore", backup, "--store", next_url, variables=path)
     again = flowfabric("admin", "restore", backup, "--store", next_url, variables=path)
     assert (found["executions"], found["findings"], found["unfinished"]) == (2, 0, 2)
     assert (found["running"], found["newest_id"]) == ([held], made[1])
     assert again.returncode == 2 and "nothing is replaced" in again.stderr
+    assert cursor is None or asyncio.run(follow(next_url, cursor, 9)).trimmed
     (tmp_path / "app.py").write_text(APP, encoding="utf-8")
     worker = subprocess.Popen(
         [sys.executable, "-m", "flowfabric", "worker", "app.py", "--store", next_url], cwd=tmp_path, env=environment(),

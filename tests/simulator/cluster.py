@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import random
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -13,6 +14,7 @@ from msgspec.structs import replace
 
 from flowfabric import backends
 from flowfabric.contract.backend import ACCEPTED
+from flowfabric.contract.errors import Unavailable
 from flowfabric.engine import timers
 from flowfabric.engine.supervisor import Engine
 from flowfabric.server.app import Application
@@ -57,6 +59,7 @@ class Cluster:
         self.replaces_workers = True
         self.backend: Any = None
         """For the checks: no fault reaches it."""
+        self.failing_over = asyncio.Lock()
         self.timer_lag_s = 0.0
         """How late a due timer is served at most."""
         self._numbers = itertools.count(1)
@@ -76,8 +79,10 @@ class Cluster:
             self._start_worker(slot, namespace)
 
     async def _open_store(self) -> Any:
-        if self.url:
-            return await backends.connect(self.url, retention_ms=self.setup.get("retention_ms"))
+        while self.url:
+            with suppress(Unavailable):  # during a failover
+                return await backends.connect(self.url, retention_ms=self.setup.get("retention_ms"))
+            await pause(RESTART_S)
         backend = self.store.open()
         lateness.watch_timers(backend, self.store)
         return backend

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
 import gc
 import itertools
 import os
 import sys
 import traceback
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import msgspec
@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from flowfabric.contract.command import _checks_of
 from flowfabric.contract.operations import OPERATIONS
-from tests.simulator import machine, planting, scenarios
+from tests.simulator import faults, machine, planting, real_stores, scenarios
 from tests.simulator.shrinking import shrink
 from tests.simulator.simulation import Case, Report, simulate
 
@@ -32,7 +32,13 @@ def parse() -> argparse.Namespace:
     add("--seed", type=int, default=1, help="the first seed")
     add("--seeds", type=int, default=1, help="how many seeds")
     add("--hours", type=float, help="go on until so many busy hours are simulated")
-    add("--store", choices=["valkey", "postgres"], help="start such a server, and simulate in real time")
+    add("--store", choices=real_stores.STORES, help="start such a server, and simulate in real time")
+    add(
+        "--fault",
+        choices=faults.FAULTS,
+        metavar="NAME",
+        help="add this fault to each scenario, several times",
+    )
     add("--history", type=Path, help="write the history of the last simulation to this file")
     add("--snapshots", metavar="FOLDER", help="save the store there at several times, as MILLISECONDS.db")
     add(
@@ -62,7 +68,7 @@ def main() -> int:
         return find_planted(options.planted or list(planting.FAULTS))
     busy_s = cpu_s = 0.0
     failures = 0
-    with _stores(options.store) as empty_store:
+    with real_stores.started(options.store) if options.store else nullcontext(lambda: None) as empty_store:
         for name, drawn in _cases(options):
             case = replace(drawn, planted=options.plant, url=empty_store(), snapshots=options.snapshots)
             report = run(case, options.history)
@@ -85,28 +91,8 @@ def _cases(options: argparse.Namespace) -> Iterator[tuple[str, Case]]:
         yield path.name, msgspec.json.decode(path.read_bytes(), type=Case)
     count = 0 if options.files else None if options.hours else options.seeds
     for seed in map(str, itertools.islice(itertools.count(options.seed), count)):
-        yield f"seed {seed}", Case(seed, scenarios.draw(seed))
-
-
-@contextlib.contextmanager
-def _stores(family: str | None) -> Iterator[Callable[[], str | None]]:
-    """Yield a function that returns the URL of an empty store, or None for the simulated one."""
-    if family is None:
-        yield lambda: None
-        return
-    from tests.postgres import session as postgres
-    from tests.valkey import session as valkey
-
-    with contextlib.ExitStack() as stack:
-        stack.callback(valkey.close)
-        stack.callback(postgres.close)
-        yield (
-            lambda: (
-                valkey.empty_node().url
-                if family == "valkey"
-                else stack.enter_context(postgres.own_database())
-            )
-        )
+        added = scenarios.repeat_fault(seed, options.fault) if options.fault else []
+        yield f"seed {seed}", Case(seed, [*scenarios.draw(seed), *added])
 
 
 def _order_sets() -> None:

@@ -11,9 +11,11 @@ from contextvars import ContextVar
 from typing import Any
 
 from flowfabric.contract.errors import ResourceExhausted, Unavailable
+from tests.simulator import real_stores
 from tests.simulator.cluster import Cluster
 from tests.simulator.history import History
 from tests.simulator.loop import PROCESS, Loop, Process, now, pause
+from tests.simulator.store import Store
 
 OUTAGE_MAX_S = 8
 AMBUSH_PAUSE_S = 1
@@ -252,10 +254,25 @@ async def full_disk(cluster: Cluster, chance: random.Random, seconds: float) -> 
 
 async def failover(cluster: Cluster, chance: random.Random, seconds: float) -> None:
     """Forget the writes of the last moments. Servers and workers go on with all that they remember."""
-    snapshot = cluster.store.snapshot()
-    await pause(chance.choice([0.005, 0.05, 1.0]))
-    cluster.store.fail_over(snapshot)
-    await store_away(cluster, chance, seconds)
+    async with cluster.failing_over:
+        if cluster.url:
+            await real_stores.fail_over(cluster.url, chance, chance.choice([0.02, 0.2, 3.0]))
+        elif chance.random() < 0.5:
+            snapshot = cluster.store.snapshot()
+            await pause(chance.choice([0.005, 0.05, 1.0]))
+            cluster.store.fail_over(snapshot)
+            await store_away(cluster, chance, seconds)
+        else:
+            await _lose_commits(cluster.store, chance)
+
+
+async def _lose_commits(store: Store, chance: random.Random) -> None:
+    """Calls wait for a quick failover and go on, also between the commits of one operation."""
+    for _ in range(chance.choice([1, 10])):
+        await store.wait_for_commits(chance.randint(1, 20))
+        snapshot = store.snapshot()
+        await store.wait_for_commits(chance.choice([1, 1, 2, 5]))
+        store.fail_over(snapshot)
 
 
 async def ambush(cluster: Cluster, chance: random.Random, seconds: float) -> None:
@@ -316,7 +333,7 @@ async def cause(cluster: Cluster, event: dict[str, Any]) -> None:
         return await ambush(cluster, random.Random(event["x"]), event["seconds"])
     if name == "stutter":
         return await stutter(cluster, random.Random(event["x"]), event["seconds"] * (not cluster.url))
-    if cluster.url and FAULTS[name] in ON_SIMULATED_STORE:
+    if cluster.url and FAULTS[name] in ON_SIMULATED_STORE and name != "failover":
         return
     await pause(event["t"])
     with History.current.during(name):

@@ -88,7 +88,7 @@ class Records:
 
     def _version_of(self, row: rows.Row) -> tuple[Any, ...]:
         """Native operations change the record; a commit may change documents alone."""
-        return row.seq, row.loaded.record, self._store.commits[row.seq], self._store.failovers
+        return row.seq, row.loaded.record, self._store.commits[row.seq]
 
     def _write(self, transaction: Any, row: rows.Row, change: Change) -> rows.Row:
         if change.after is None:

@@ -512,8 +512,16 @@ def _on_namespace(chance: random.Random, names: list[str], namespace: str) -> Ev
     return {"act": "operate", "namespace": namespace, "t": chance.randrange(SECONDS), "ops": operations}
 
 
+def repeat_fault(seed: str, name: str) -> list[Event]:
+    return _faults_among(random.Random(f"{seed}/{name}"), [name], every_s=6)
+
+
 def _faults(chance: random.Random) -> list[Event]:
-    names, every_s = _some(chance, FAULTS, chance.choice([0.1, 0.2, 0.5])), chance.choice([2, 5, 10])
+    names = _some(chance, FAULTS, chance.choice([0.1, 0.2, 0.5]))
+    return _faults_among(chance, names, every_s=chance.choice([2, 5, 10]))
+
+
+def _faults_among(chance: random.Random, names: list[str], every_s: float) -> list[Event]:
     events: list[Event] = []
     at = 0.0
     while (at := at + chance.expovariate(1 / every_s)) < SECONDS:

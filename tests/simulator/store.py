@@ -40,6 +40,7 @@ class Store:
         self.random = random.Random(f"{seed}/store")
         self.version = 0
         """Counts commits and failovers."""
+        self.committed = asyncio.Event()
         self.peers: list[tuple[Process, Any]] = []
         self.is_away = False
         self.latency_s = LATENCY_S
@@ -59,7 +60,6 @@ class Store:
         """Servers decide by `Records`, which need the following."""
         self.commits: Counter[int] = Counter()
         self.locks: dict[str, tuple[Records, float]] = {}
-        self.failovers = 0
 
     def open(self, *, has_faults: bool = True) -> Any:
         """Return a backend for the current process."""
@@ -86,16 +86,25 @@ class Store:
             return WatchedLedger(SharedLedger(Records(self, writer), PROCESS.get().start))
         return WatchedLedger(SqliteLedger(writer))
 
-    def snapshot(self) -> sqlite3.Connection:
+    async def wait_for_commits(self, count: int) -> None:
+        """Return just after so many commits, or after a second without one."""
+        with suppress(TimeoutError):
+            for _ in range(count):
+                self.committed.clear()
+                async with asyncio.timeout(1):
+                    await self.committed.wait()
+
+    def snapshot(self) -> tuple[sqlite3.Connection, Counter[int]]:
         copy = sqlite3.connect(":memory:")
         self.connection.backup(copy)
-        return copy
+        return copy, self.commits.copy()
 
-    def fail_over(self, snapshot: sqlite3.Connection) -> None:
+    def fail_over(self, snapshot: tuple[sqlite3.Connection, Counter[int]]) -> None:
         """Forget all writes since a snapshot."""
-        snapshot.backup(self.connection)
+        copy, commits = snapshot
+        copy.backup(self.connection)
+        self.commits = commits.copy()
         self.version += 1
-        self.failovers += 1
 
 
 class _Post:
@@ -175,6 +184,7 @@ class _Writer(Writer):
         if self._changes != store.connection.total_changes:
             self._changes = store.connection.total_changes
             store.version += 1
+            store.committed.set()
             self._own_commits += 1
             last = self._transaction
             if last is not None and (last.news.due_at_ms or last.now_ms) < last.now_ms:

@@ -73,3 +73,25 @@ async def test_only_the_latest_changes_are_kept(
         assert still_node.call("SELECT (SELECT count(*) FROM ff.change), (SELECT count(*) FROM ff.feed)") == [
             (0, 0)
         ]
+
+
+@pytest.mark.parametrize("is_feed_lost", [False, True])
+@pytest.mark.parametrize("later", [1, 6])
+async def test_a_server_that_comes_back_with_older_data(
+    still_node: Node, clock: ManualClock, later: int, is_feed_lost: bool
+) -> None:
+    """A reader gets `trimmed` once and then misses nothing, whether fewer or more changes have come than were lost."""
+    async with opened(still_node.url, clock=clock) as (store,):
+        after = (await store.change.read(ChangeRead())).next_cursor
+        await create_many(store, ONE * 3)
+        after, kept = (await store.change.read(ChangeRead(after=after))).next_cursor, int(after)
+        still_node.call("DELETE FROM ff.change" + "; DELETE FROM ff.feed" * is_feed_lost)
+        still_node.call("SELECT setval('ff.change_number', %s)", kept)
+        clock.advance(200)
+        new = await create_many(store, ONE * later)
+        page = await store.change.read(ChangeRead(after=after))
+        assert page.trimmed
+        assert [change.execution_id for change in page.changes] == ([] if is_feed_lost else new)
+        last = await create(store)
+        page = await store.change.read(ChangeRead(after=page.next_cursor, wait_ms=10_000))
+        assert ([change.execution_id for change in page.changes], page.trimmed) == ([last], False)

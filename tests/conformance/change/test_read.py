@@ -156,6 +156,13 @@ async def test_a_reader_waits(world: World) -> None:
     assert [change.execution_id for change in page.changes] == [wanted]
 
 
+async def test_a_cursor_beyond_the_end_is_of_another_store(world: World) -> None:
+    after = await begin(world)
+    created = await world.create()
+    page = await world.change.read(after="9" * 18 if after.isdigit() else "fffffff-1")
+    assert page.trimmed and [change.execution_id for change in page.changes] == [created]
+
+
 async def test_it_ends_when_nobody_reads(world: World) -> None:
     """An hour after the last read nothing is written any more; who comes back is told that something is missing."""
     after = await begin(world)

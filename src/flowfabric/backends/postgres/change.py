@@ -11,6 +11,8 @@ import time
 from functools import partial
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from flowfabric.backends.postgres.record import build_records, execution_id_of
 from flowfabric.backends.postgres.store import Store
 from flowfabric.backends.postgres.wakes import Wakes
@@ -81,6 +83,11 @@ class PostgresChanges:
         """Read one page, and whether more is there that is not settled yet."""
         found = await self._calls.rows(self._sql["page"], after, LOOKED_AT_MAX)
         first: int = found[0]["after"]
+        if after > first and not found[0]["is_known"]:
+            # The store has gone back, perhaps to before the feed began.
+            await self._follow()
+            page, is_held_up = await self._page(command, 0)
+            return replace(page, trimmed=True), is_held_up
         rows = [row for row in found if row["change_number"] is not None]
         settled = max((at for at, row in enumerate(rows, 1) if row["is_settled"]), default=0)
         last = max(after, first)

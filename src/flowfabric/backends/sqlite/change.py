@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sqlite3
+import time
 from collections.abc import Awaitable, Iterable
 from functools import partial
 from typing import Any, Final
@@ -65,6 +67,12 @@ def _keep_writing(transaction: Transaction) -> tuple[int, int]:
     return until_ms, transaction.event_id
 
 
+def begin_anew(connection: sqlite3.Connection) -> None:
+    """Number the changes of a restored store beyond all that the lost one gave, so that its readers get `trimmed`."""
+    if connection.execute(_SQL["has_feed"]).fetchone()[0]:
+        connection.execute(_SQL["begin_anew"], (time.time_ns() // 1_000,))
+
+
 def is_read(transaction: Transaction) -> bool:
     """Say whether changes are written at all."""
     until_ms = transaction.catalog.changes_until_ms
@@ -86,10 +94,10 @@ def note(transaction: Transaction, execution_id: str, changes: Iterable[str]) ->
 
 def _page(snapshot: Snapshot, command: ChangeRead, after: int) -> ChangePage:
     """Read one page."""
-    first = snapshot.first(_SQL["after"])[0]
-    trimmed = after < first
-    found = snapshot.all(_SQL["page"], (max(after, first), LOOKED_AT_MAX))
-    after = max(after, first)
+    first, newest = snapshot.first(_SQL["bounds"])
+    trimmed = not first <= after <= newest  # a later cursor is one of another store
+    after = first if trimmed else after
+    found = snapshot.all(_SQL["page"], (after, LOOKED_AT_MAX))
     changes: list[Change] = []
     seen: dict[bytes, ExecutionInfo | None] = {}
     for number, at_ms, uuid, partition, said, definition, record in found:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import sqlite3
 import time
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
-from urllib.parse import quote
 
 from flowfabric.backends import copies
-from flowfabric.backends.sqlite import faults, maintenance, opening
+from flowfabric.backends.sqlite import change, faults, maintenance, opening
 from flowfabric.backends.sqlite.opening import Target
 from flowfabric.contract.backend import BackupReport
 from flowfabric.contract.errors import Misuse, Unavailable
@@ -24,7 +24,7 @@ def copy_older(
     """
     started, source = time.monotonic(), opening.parse_url(url).path
     assert source is not None, "a store in memory is of this version"
-    restore(f"sqlite:///{quote(str(destination.absolute()))}", source, progress=progress)
+    _copy(source, destination.absolute(), progress, is_restored=False)
     elapsed_ms = int((time.monotonic() - started) * 1_000)
     return BackupReport(path=str(destination), bytes=destination.stat().st_size, elapsed_ms=elapsed_ms)
 
@@ -37,6 +37,12 @@ def restore(url: str, source: Path, *, progress: Callable[[int, int], None] | No
     path = opening.parse_url(url).path
     if path is None:
         raise Misuse("a store in memory cannot be restored", next="name a file: --store sqlite:///work.db")
+    _copy(source, path, progress, is_restored=True)
+
+
+def _copy(
+    source: Path, path: Path, progress: Callable[[int, int], None] | None, *, is_restored: bool
+) -> None:
     left = [name for suffix in ("", "-wal", "-shm") if (name := path.with_name(path.name + suffix)).exists()]
     if left:
         # A log that is left from another file would be played back into the restored one.
@@ -57,6 +63,9 @@ def restore(url: str, source: Path, *, progress: Callable[[int, int], None] | No
             maintenance.copy(connection, partial, progress)
         finally:
             connection.close()
+        if is_restored:
+            with closing(opening.connect(Target(url="", path=partial))) as made:
+                change.begin_anew(made)
         copies.publish(partial, path)
     except sqlite3.Error as error:
         raise faults.translate(error) from error

@@ -9,8 +9,14 @@ UPDATE store SET changes_until_ms = ? WHERE id = 1;
 -- name: begin_after
 UPDATE store SET changes_after = ? WHERE id = 1;
 
--- name: after
-SELECT changes_after FROM store WHERE id = 1;
+-- name: bounds
+SELECT changes_after, event_id FROM store WHERE id = 1;
+
+-- name: has_feed
+SELECT count(*) FROM pragma_table_info('store') WHERE name = 'changes_after';
+
+-- name: begin_anew
+UPDATE store SET event_id = max(event_id, ?1), changes_after = max(event_id, ?1) WHERE id = 1;
 
 -- name: insert
 INSERT INTO change (id, at_ms, uuid, partition, name) VALUES (?, ?, ?, ?, ?);

@@ -3,8 +3,8 @@
 -- name: page
 -- After number $1 at most $2, each with its execution as it is now. `is_settled`: no smaller number will come. A transaction
 -- far ahead is one of another server, from which the store was restored. Without a change there is one row that says where
--- they begin.
-SELECT f.after, c.*
+-- they begin. `is_known`: number $1 is of this feed, and not one that a failover has lost.
+SELECT f.after, $1::bigint = f.after OR EXISTS (SELECT FROM ff.change WHERE number = $1) AS is_known, c.*
 FROM (SELECT coalesce(max(after), 0) AS after FROM ff.feed) AS f
 LEFT JOIN LATERAL (
     SELECT

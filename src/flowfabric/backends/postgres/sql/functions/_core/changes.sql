@@ -20,13 +20,33 @@ BEGIN
 END
 $$;
 
+-- Take numbers for changes. They keep up with the clock, 100,000 to a millisecond, so a server that has lost its last
+-- writes never gives a number that a reader has passed. One transaction at a time moves the sequence, and only by more
+-- than others can take meanwhile. A cursor has 18 digits at most.
+CREATE FUNCTION ff._change_numbers(p_count integer) RETURNS bigint[]
+LANGUAGE plpgsql VOLATILE AS $$
+DECLARE
+    by_clock bigint := least(ff.now_ms(), 9000000000000) * 100000;
+    behind bigint := by_clock - 10000000;
+BEGIN
+    IF coalesce(pg_sequence_last_value('ff.change_number'), 0) < behind THEN
+        IF pg_try_advisory_xact_lock(hashtext('ff.change_number'), 0) THEN
+            IF nextval('ff.change_number') < behind THEN
+                PERFORM setval('ff.change_number', by_clock);
+            END IF;
+        END IF;
+    END IF;
+    RETURN ARRAY(SELECT nextval('ff.change_number') FROM generate_series(1, p_count));
+END
+$$;
+
 -- Write what happened to executions, one name for each id.
 CREATE FUNCTION ff._write_changes(p_ids uuid[], p_names text[]) RETURNS void
 LANGUAGE plpgsql VOLATILE AS $$
 #variable_conflict use_column
 DECLARE
     -- Before it is looked which transactions there are.
-    numbers bigint[] := ARRAY(SELECT nextval('ff.change_number') FROM generate_series(1, cardinality(p_ids)));
+    numbers bigint[] := ff._change_numbers(cardinality(p_ids));
     horizon xid8 := ff._horizon();
 BEGIN
     INSERT INTO ff.change (number, horizon, at_ms, id, partition, name)

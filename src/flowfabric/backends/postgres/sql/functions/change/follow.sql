@@ -16,7 +16,7 @@ BEGIN
         RETURN;
     END IF;
     -- Who followed them before has missed what happened meanwhile: a new number says so.
-    INSERT INTO ff.feed AS f (id, until_ms, after) VALUES (1, now + p_kept_ms, nextval('ff.change_number'))
+    INSERT INTO ff.feed AS f (id, until_ms, after) VALUES (1, now + p_kept_ms, (ff._change_numbers(1))[1])
         ON CONFLICT (id) DO UPDATE SET until_ms = greatest(f.until_ms, excluded.until_ms),
             after = CASE WHEN f.until_ms > now THEN f.after ELSE excluded.after END;
     SELECT c.number INTO newest FROM ff.change c
