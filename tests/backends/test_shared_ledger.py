@@ -14,7 +14,9 @@ from flowfabric import backends
 from flowfabric.backends import shared_ledger
 from flowfabric.backends.clock import ManualClock
 from flowfabric.backends.deciding import DecisionRequest
+from flowfabric.backends.pending_changes import CommitResult, Draft, LoadedRuns
 from flowfabric.contract.backend import Backend
+from flowfabric.contract.documents import DocumentKind
 from flowfabric.contract.errors import LeaseExpired, StepConflict
 from flowfabric.contract.execution import ExecutionDescribe, ExecutionRecord, ExecutionSetTags, Loaded
 from flowfabric.contract.ids import ExecutionId, mint_uuid
@@ -24,8 +26,9 @@ from flowfabric.contract.step import StepDone, StepList, StepsStore
 from flowfabric.rules import lease as rules
 from flowfabric.rules.decision import Decision
 from tests.backends.working import claim, create
-from tests.conformance.conftest import FEW, OTHER_STORES, STORES, emptied
+from tests.conformance.conftest import FEW, NATIVE_STORES, OTHER_STORES, STORES, emptied
 from tests.conformance.world import START_MS
+from tests.valkey import session as valkey
 
 PROCESSES, CALLERS = 8, 8
 
@@ -207,3 +210,38 @@ async def test_no_rule_ends_on_a_state_that_never_existed(store: str, outcome: s
 
         monkeypatch.setattr(ours.ledger._records, "load", overtaken)
         assert (await ours.ledger.settle(DecisionRequest(own, None, rule, (earlier,)))).reply == "whole"
+
+
+@pytest.mark.parametrize("store", NATIVE_STORES)
+async def test_a_version_that_a_failover_has_lost_is_not_given_again(store: str) -> None:
+    """Else a process that remembers the lost state would write over the next change."""
+    url, clock = emptied(store), ManualClock(start_ms=START_MS)
+    backend = await backends.connect(url, clock=clock, partitions=FEW)
+    try:
+        run, records = await create(backend), backend.ledger._records
+
+        async def write(found: LoadedRuns, data: bytes) -> CommitResult:
+            def rule(loaded: Loaded, now_ms: int) -> Decision[None]:
+                record = replace(loaded.record, last_mutation_at_ms=now_ms)
+                return Decision(record=record, put={(DocumentKind.LOG, "0"): data})
+
+            draft = Draft(found)
+            draft.decide(DecisionRequest(run, None, rule))
+            return await records.commit(tuple(draft.changes.values()), draft.valid_until_ms)
+
+        first = await records.load([run], (), ())
+        if store == "valkey":
+            node, key = valkey.shared_node(), records._partitions.of(run).execution(run[-36:])
+            before = node.call("DUMP", key)
+            lost = (await write(first, b"lost")).version
+            node.call("RESTORE", key, 0, before, "REPLACE")
+            await write(first, b"kept")  # in the same millisecond
+        else:
+            clock.advance(1)
+            kept = (await write(await records.load([run], (), ()), b"kept")).version
+            lost = replace(first.versions[run], revision=kept.revision)  # transaction ids come again
+        found = await records.load([run], (), ())
+        assert not (await write(replace(found, versions={run: lost}), b"stale")).is_done
+        assert (await write(found, b"fresh")).is_done
+    finally:
+        await backend.close()

@@ -47,19 +47,20 @@ class Records:
         if all(change.after is None for change in changes):
             return CommitResult(is_done=True)
 
-        counted: list[int] = []
+        counted: dict[int, int] = {}
 
         def write(transaction: Any) -> CommitResult:
-            while counted:  # its transaction was rolled back, and it runs again
-                self._store.commits[counted.pop()] -= 1
+            self._store.commits.subtract(counted)  # if its transaction was rolled back, it runs again
+            counted.clear()
             runs = [change.before.definition.execution_id for change in changes]
             found = [rows.find(transaction, run) for run in runs]
             is_same = [row and self._version_of(row) for row in found] == [each.version for each in changes]
             if not is_same or transaction.now_ms > valid_until_ms or any(map(self._is_locked, runs)):
                 return CommitResult(is_done=False)
-            counted.extend(
-                row.seq for row, each in zip(found, changes, strict=True) if each.after is not None
-            )
+            step = (
+                1 + self._store.version
+            )  # as on Valkey, no later commit repeats one that a failover has lost
+            counted.update({row.seq: step for row, each in zip(found, changes, strict=True) if each.after})
             self._store.commits.update(counted)
             written = [self._write(transaction, *pair) for pair in zip(found, changes, strict=True)]
             return CommitResult(True, self._version_of(written[0]) if len(written) == 1 else None)

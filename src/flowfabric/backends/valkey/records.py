@@ -1,6 +1,7 @@
 """Executions as the rules decide about them: read with their version, written if that still holds.
 
-The version is the packed record and a count of commits, which only commits raise: hot functions change the record.
+The version is the packed record and a counter, which only commits raise: hot functions change the record. The counter
+grows by random steps, so a commit that a failover has lost and the next one do not leave the same version.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ LOCK_MS: Final = 2_000
 """How long a lock lasts whose holder has died."""
 _READ: Final = (*FIELDS, "w", "u")
 _TRIES: Final = 8
+_STEP_MAX: Final = 2**16
 
 
 class _Version(msgspec.Struct, frozen=True):
@@ -161,6 +163,7 @@ class ValkeyRecords:
             given += [len(beside), *(part for each in beside for part in each)]
             uuid = execution_uuid(version.execution_id)
             documents |= {partition.documents(uuid, kind) for kind, *_ in beside}
+        step = random.randrange(1, _STEP_MAX)  # noqa: S311 -- no secret
         done, packed, *heads = await self._calls.call(
             partition,
             "execution_commit",
@@ -173,6 +176,7 @@ class ValkeyRecords:
             ),
             valid_until_ms=valid_until_ms,
             holder=self._holder,
+            step=step,
             changes=given,
         )
         if self._calls.effects is not None:
@@ -180,7 +184,7 @@ class ValkeyRecords:
                 await self._calls.effects.head(partition, rid.decode(), score)
         if not packed:
             return CommitResult(is_done=done == 1)
-        commits = b"%d" % (int(versions[0].commits) + 1)
+        commits = b"%d" % ((int(versions[0].commits) + step) % 10**12)
         return CommitResult(
             is_done=True, version=msgspec.structs.replace(versions[0], packed=packed, commits=commits)
         )

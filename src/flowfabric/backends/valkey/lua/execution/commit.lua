@@ -2,12 +2,12 @@
 -- nobody else has locked one, and the instant has not passed until which the decision holds. Answers 0 or 1, `v` of an
 -- execution that was written alone, and for each whose eligible index has a new head its route and score.
 -- KEYS: due own lost execution... eligible... payload... document...
--- ARGV: valid_until_ms:int holder:text changes:rest
+-- ARGV: valid_until_ms:int holder:text step:int changes:rest
 -- Refuses: execution_not_found wrong_route
 -- Touches: the payloads given, which it deletes. `changes` has for each execution: `v` and `u` as they were read, `v` as it
 --   shall be (empty: it only has to be unchanged), a count of fields that follow with their values (empty: removed), and a
 --   count of changes of documents: for each its kind, `put`, `drop` or `clear` (all of the kind), its key and its bytes.
---   `u` counts commits, because different states can have the same `v` within a millisecond.
+--   `u` grows by `step`, modulo 10^12, because different states can have the same `v` within a millisecond.
 
 -- What of a record says which index entries it had.
 local WAS = {
@@ -80,7 +80,7 @@ for number, each in ipairs(found) do
     for _, name in ipairs(WAS) do
       r[name] = was[name]
     end
-    r.set.u = string.format('%.0f', tonumber(changes[each.at + 1]) + 1)
+    r.set.u = string.format('%.0f', (tonumber(changes[each.at + 1]) + step) % 1e12)
     r.is_shown_anew = was.priority ~= r.priority or was.deadline_at_ms ~= r.deadline_at_ms
     r.forget = {}
     for field = each.at + 4, each.at + 3 + 2 * each.size, 2 do

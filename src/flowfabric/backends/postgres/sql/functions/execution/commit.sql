@@ -1,7 +1,8 @@
 -- Write what was decided about executions, if they are as they were when that was decided and the instant given has not
 -- passed: one commit per position, all of it or nothing. A commit is an array of objects, one for each execution it was
--- decided about: `seq`, `id` and `revision` as loaded; `set` (columns), `events` and `attempts` (rows of these tables),
--- `clear_result`, `result` (type, offset and length), `drop` and `put` (documents). Data come beside it, one after the other.
+-- decided about: `seq`, `id`, `revision` and `changed_at_ms` as loaded; `set` (columns), `events` and `attempts` (rows of
+-- these tables), `clear_result`, `result` (type, offset and length), `drop` and `put` (documents). Data come beside it, one
+-- after the other. Earlier versions send no `changed_at_ms`.
 -- Answers whether it was done, and the new `revision` of an execution that was written alone.
 -- Refuses: nothing.
 CREATE FUNCTION ff.execution_commit(p_commits jsonb[], p_valid_until_ms bigint[], p_data bytea[])
@@ -19,11 +20,13 @@ DECLARE
 BEGIN
     -- Every row is locked before one is written, in the order of ids.
     FOR w IN
-        SELECT c.at::integer, (x ->> 'id')::uuid AS id, (x ->> 'seq')::bigint AS seq, (x ->> 'revision')::xid AS revision
+        SELECT c.at::integer, (x ->> 'id')::uuid AS id, (x ->> 'seq')::bigint AS seq, (x ->> 'revision')::xid AS revision,
+            (x ->> 'changed_at_ms')::bigint AS changed_at_ms
         FROM unnest(p_commits) WITH ORDINALITY AS c (parts, at) CROSS JOIN jsonb_array_elements(c.parts) AS x
         ORDER BY id, at -- of those that want the same row in one statement the first is never late
     LOOP
-        PERFORM FROM ff.execution e WHERE e.seq = w.seq AND e.xmin = w.revision FOR UPDATE;
+        PERFORM FROM ff.execution e WHERE e.seq = w.seq AND e.xmin = w.revision
+            AND e.last_mutation_at_ms = coalesce(w.changed_at_ms, e.last_mutation_at_ms) FOR UPDATE;
         IF NOT FOUND OR w.id = v_last THEN
             v_late := v_late || w.at;
         END IF;
