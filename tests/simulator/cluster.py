@@ -59,7 +59,8 @@ class Cluster:
         self.replaces_workers = True
         self.backend: Any = None
         """For the checks: no fault reaches it."""
-        self.failing_over = asyncio.Lock()
+        self.store_fault = asyncio.Lock()
+        """Held by faults of the store that cannot overlap."""
         self.timer_lag_s = 0.0
         """How late a due timer is served at most."""
         self._numbers = itertools.count(1)

@@ -254,10 +254,8 @@ async def full_disk(cluster: Cluster, chance: random.Random, seconds: float) -> 
 
 async def failover(cluster: Cluster, chance: random.Random, seconds: float) -> None:
     """Forget the writes of the last moments. Servers and workers go on with all that they remember."""
-    async with cluster.failing_over:
-        if cluster.url:
-            await real_stores.fail_over(cluster.url, chance, chance.choice([0.02, 0.2, 3.0]))
-        elif chance.random() < 0.5:
+    async with cluster.store_fault:
+        if chance.random() < 0.5:
             snapshot = cluster.store.snapshot()
             await pause(chance.choice([0.005, 0.05, 1.0]))
             cluster.store.fail_over(snapshot)
@@ -333,8 +331,12 @@ async def cause(cluster: Cluster, event: dict[str, Any]) -> None:
         return await ambush(cluster, random.Random(event["x"]), event["seconds"])
     if name == "stutter":
         return await stutter(cluster, random.Random(event["x"]), event["seconds"] * (not cluster.url))
-    if cluster.url and FAULTS[name] in ON_SIMULATED_STORE and name != "failover":
-        return
     await pause(event["t"])
-    with History.current.during(name):
-        await FAULTS[name](cluster, random.Random(event["x"]), event["seconds"])
+    chance = random.Random(event["x"])
+    if not (cluster.url and FAULTS[name] in ON_SIMULATED_STORE):
+        with History.current.during(name):
+            await FAULTS[name](cluster, chance, event["seconds"])
+    elif name in real_stores.FAULTS:
+        async with cluster.store_fault:
+            with History.current.during(name):
+                await real_stores.FAULTS[name](cluster.url, chance, min(event["seconds"], OUTAGE_MAX_S))

@@ -13,6 +13,8 @@ from typing import Any, ClassVar, NamedTuple
 
 from tests.simulator.loop import PROCESS, now
 
+HARMLESS = ("_GatheringFuture", "unexpected connection_lost() call")
+"""asyncpg logs the second one when a connect is cancelled."""
 CRASHES = ("crashed", "could not be written", "never retrieved", "Exception in callback")
 """Words of log lines that no fault excuses."""
 
@@ -119,7 +121,7 @@ class History(logging.Handler):
         self.lines.append((now(), line))
         if record.levelno >= logging.WARNING:
             self.warnings.append(line)
-        if "_GatheringFuture" not in line and any(word in line for word in CRASHES):
+        if not any(word in line for word in HARMLESS) and any(word in line for word in CRASHES):
             self.violate("a crash is logged", line)
 
     def text(self) -> str:

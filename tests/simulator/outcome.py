@@ -68,6 +68,7 @@ class Outcome:
         self.spenders: dict[str, dict[str, Any]] = defaultdict(dict)
         """The usage of each namespace's budget, in each way of listing it."""
         self.is_clock_steady = not history.had(*CLOCK_FAULTS)
+        self.has_own_clock = has_own_clock
         self.is_lease_time_exact = self.is_clock_steady and not has_own_clock
         self.has_all_writes = not history.had("failover")
         self.is_exact = self.is_clock_steady and self.has_all_writes

@@ -219,7 +219,7 @@ class Simulation:
             await pause(3)
 
     async def _live_runs(self, after_s: float = 0) -> list[Any]:
-        """List the runs that have to end. Parts of a workflow that was never begun expire in an hour."""
+        """List the runs that have to end. Parts of a workflow or call that was never begun expire in an hour."""
         await pause(after_s)
         runs = {info.execution_id: info for info in await list_runs(self.cluster.backend)}
 
@@ -227,7 +227,7 @@ class Simulation:
             while info.flow_id in runs:
                 info = runs[info.flow_id]
             created = (call.reply.flow_id for call in self.history.called("flow.create") if call.is_ok)
-            is_unstarted = info.kind == "workflow" and info.started_at_ms is None
+            is_unstarted = info.kind in ("workflow", "call") and info.started_at_ms is None
             return is_unstarted and (self.history.had("failover") or info.execution_id not in created)
 
         live = (info for info in runs.values() if info.public_state not in TERMINAL_STATES)

@@ -255,7 +255,7 @@ def check_timeouts(outcome: Outcome, history: History) -> None:
         is_slow = any(
             each.name == "slow_network" and each.began < wait.t < each.ended + 5 for each in history.faults
         )
-        lag = max(lag, is_slow * 1.0) * wait.name.startswith("inbox")
+        lag = max(lag, (is_slow or outcome.has_own_clock) * 1.0) * wait.name.startswith("inbox")
         ends_at = wait.t + wait.timeout - 0.05 - max(0, lag)
         answers = [
             each
