@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from flowfabric import backends
 from flowfabric.contract.backend import ACCEPTED
-from flowfabric.contract.errors import Unavailable
+from flowfabric.contract.errors import Misuse, Unavailable
 from flowfabric.engine import timers
 from flowfabric.engine.supervisor import Engine
 from flowfabric.server.app import Application
@@ -81,7 +81,7 @@ class Cluster:
 
     async def _open_store(self) -> Any:
         while self.url:
-            with suppress(Unavailable):  # during a failover
+            with suppress(Unavailable, Misuse):  # during a failover, or while it is read-only
                 return await backends.connect(self.url, retention_ms=self.setup.get("retention_ms"))
             await pause(RESTART_S)
         backend = self.store.open()

@@ -24,7 +24,7 @@ local function is_followed(tag)
   return changes_kept
 end
 
--- On a cluster: a refusal when the partition's slot is on the move, where two keys say so of which one never exists. Then a
+-- On a cluster: a refusal when the slot of a tag is on the move, where two keys say so of which one never exists. Then a
 -- function could fail at a key that only its last writes name.
 local function moving(tag)
   if ON_ONE_SERVER then

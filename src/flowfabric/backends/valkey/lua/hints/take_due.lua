@@ -4,7 +4,7 @@
 -- follow (member and instant in turn), these, and the partitions.
 -- KEYS: due_hints due_held worker_due
 -- ARGV: most:int workers:int given:rest
--- Refuses: invalid_input
+-- Refuses: invalid_input slot_migrating
 
 if #given % 2 ~= 0 or most > 1000 or workers > 10000 then
   return refuse('invalid_input', 'malformed call of a function: given', 'field', 'given')

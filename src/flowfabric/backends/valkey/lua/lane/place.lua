@@ -3,6 +3,7 @@
 -- place of all is told. Answers a place for each; 0 when there is none to tell.
 -- KEYS: meta
 -- ARGV: wants:rest
+-- Refuses: invalid_input slot_migrating
 -- Touches: the places of these lanes at these priorities, and hints of their routes, which it reads and puts right.
 
 if #wants % 5 ~= 0 or #wants > 5 * S.CREATE_MANY_MAX then
