@@ -15,6 +15,7 @@ from tempfile import TemporaryDirectory
 import psycopg
 
 from tests.postgres import servers as postgres
+from tests.simulator.history import History
 from tests.simulator.loop import now, pause
 from tests.valkey import servers as valkey
 
@@ -148,7 +149,10 @@ async def _move_slot(source_port: int, target_port: int, *others: int) -> None:
         target("CLUSTER", "SETSLOT", slot, "IMPORTING", source("CLUSTER", "MYID"))
         source("CLUSTER", "SETSLOT", slot, "MIGRATING", heir)
         while keys := source("CLUSTER", "GETKEYSINSLOT", slot, 3):
-            source("MIGRATE", valkey.HOST, target_port, "", 0, 5_000, "KEYS", *keys)
+            here, there = ({*call("CLUSTER", "GETKEYSINSLOT", slot, 10_000)} for call in (source, target))
+            if twice := here & there:
+                History.current.violate("a key of a moving slot is on both primaries", twice)
+            source("MIGRATE", valkey.HOST, target_port, "", 0, 5_000, "REPLACE", "KEYS", *keys)
             await pause(0.01)
     for port in (target_port, source_port, *others):
         with valkey.Line(port) as call:

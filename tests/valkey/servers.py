@@ -350,7 +350,7 @@ class Cluster(Generic[Server]):
         """Move so many keys of an open slot and return how many there were."""
         keys: list[bytes] = source.call("CLUSTER", "GETKEYSINSLOT", slot, count)
         if keys:
-            source.call("MIGRATE", HOST, target.port, "", 0, 5_000, "REPLACE", "KEYS", *keys)
+            source.call("MIGRATE", HOST, target.port, "", 0, 5_000, "KEYS", *keys)
         return len(keys)
 
     def end_move(self, slot: int, source: Server, target: Server) -> None:

@@ -2,7 +2,7 @@
 -- partition, score, and how many to wake: 0 when the caller wakes somebody itself.
 -- KEYS: held hints...
 -- ARGV: offers:rest
--- Refuses: invalid_input
+-- Refuses: invalid_input slot_migrating
 -- Touches: bells of the routes (informing only)
 
 local indexes = K.hintss

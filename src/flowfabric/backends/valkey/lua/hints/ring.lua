@@ -1,6 +1,7 @@
 -- Ring for every route that has hints, and give back the hints whose holders are gone. Answers which routes have some.
 -- KEYS: held hints...
 -- ARGV:
+-- Refuses: slot_migrating
 -- Touches: bells of the routes (informing only)
 
 best_held(tag, held, now, hintss, {})
