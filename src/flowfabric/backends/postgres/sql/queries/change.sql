@@ -14,8 +14,9 @@ LEFT JOIN LATERAL (
             OR x.horizon::text::bigint > pg_snapshot_xmax(pg_current_snapshot())::text::bigint + 1000000 AS is_settled,
         e.*, d.document
     FROM (SELECT * FROM ff.change WHERE number > greatest($1::bigint, f.after) ORDER BY number LIMIT $2) AS x
-    LEFT JOIN ff.execution AS e ON e.id = x.id
-    LEFT JOIN ff.definition AS d ON d.seq = e.seq
+    -- Row by row: for a page of this size, the planner would read both tables whole.
+    LEFT JOIN LATERAL (SELECT * FROM ff.execution WHERE id = x.id LIMIT 1) AS e ON true
+    LEFT JOIN LATERAL (SELECT document FROM ff.definition WHERE seq = e.seq LIMIT 1) AS d ON true
 ) AS c ON true
 ORDER BY c.change_number;
 

@@ -10,13 +10,13 @@ WITH clock AS MATERIALIZED (SELECT ff.now_ms() AS now_ms)
     -- Row by row: a merge would read everything that was created in between.
     CROSS JOIN LATERAL (SELECT x.partition, x.id FROM ff.execution AS x WHERE x.seq = a.seq LIMIT 1) AS e
     WHERE a.due_at_ms <= (SELECT now_ms - $2::bigint FROM clock)
-    ORDER BY a.due_at_ms LIMIT $1::integer OFFSET $3::integer
+    ORDER BY a.due_at_ms LIMIT (SELECT $1::integer) OFFSET (SELECT $3::integer)
 )
 UNION ALL
 SELECT w.due_at_ms, 'worker_liveness', NULL, NULL, w.namespace, w.instance, NULL
 FROM (
     SELECT due_at_ms, namespace, instance FROM ff.worker
-    WHERE due_at_ms <= (SELECT now_ms - $2::bigint FROM clock) ORDER BY due_at_ms LIMIT $1::integer
+    WHERE due_at_ms <= (SELECT now_ms - $2::bigint FROM clock) ORDER BY due_at_ms LIMIT (SELECT $1::integer)
 ) AS w
 UNION ALL
 SELECT least(

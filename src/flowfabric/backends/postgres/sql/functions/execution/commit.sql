@@ -18,6 +18,7 @@ DECLARE
     was ff.execution;
     r ff.execution;
 BEGIN
+    PERFORM ff._replan_if_grown();
     -- Every row is locked before one is written, in the order of ids.
     FOR w IN
         SELECT c.at::integer, (x ->> 'id')::uuid AS id, (x ->> 'seq')::bigint AS seq, (x ->> 'revision')::xid AS revision,

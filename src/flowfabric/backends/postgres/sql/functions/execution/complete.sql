@@ -21,6 +21,7 @@ DECLARE
     v_next_due bigint;
     v_timed integer;
 BEGIN
+    PERFORM ff._replan_if_grown();
     WITH ended AS (
         UPDATE ff.execution e SET
             vector = ff.ended_vector('success', 'attempt_terminal'),

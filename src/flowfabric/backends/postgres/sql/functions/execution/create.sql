@@ -41,6 +41,7 @@ DECLARE
     item record;
     n integer;
 BEGIN
+    PERFORM ff._replan_if_grown();
     -- What they have in common: mostly there is one shape, its route is known and its lane accepts it.
     FOR shape IN
         SELECT g.shape, g.claimable, g.is_let_in, r.route_id, coalesce(l.state, 'active') AS lane_state,

@@ -24,6 +24,7 @@ DECLARE
     dropped record;
     i integer;
 BEGIN
+    PERFORM ff._replan_if_grown();
     WITH gone AS (
         DELETE FROM ff.execution e
             USING (
