@@ -70,7 +70,7 @@ def _keep_writing(transaction: Transaction) -> tuple[int, int]:
 def begin_anew(connection: sqlite3.Connection) -> None:
     """Number the changes of a restored store beyond all that the lost one gave, so that its readers get `trimmed`."""
     if connection.execute(_SQL["has_feed"]).fetchone()[0]:
-        connection.execute(_SQL["begin_anew"], (time.time_ns() // 1_000,))
+        connection.execute(_SQL["begin_anew"], [time.time_ns() // 1_000] * 2)
 
 
 def is_read(transaction: Transaction) -> bool:

@@ -16,7 +16,7 @@ SELECT changes_after, event_id FROM store WHERE id = 1;
 SELECT count(*) FROM pragma_table_info('store') WHERE name = 'changes_after';
 
 -- name: begin_anew
-UPDATE store SET event_id = max(event_id, ?1), changes_after = max(event_id, ?1) WHERE id = 1;
+UPDATE store SET event_id = max(event_id, ?), changes_after = max(event_id, ?) WHERE id = 1;
 
 -- name: insert
 INSERT INTO change (id, at_ms, uuid, partition, name) VALUES (?, ?, ?, ?, ?);
