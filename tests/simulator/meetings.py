@@ -10,7 +10,19 @@ from tests.simulator.tasks import BUDGET, RENAMED, Item
 
 
 def runs_for(events: list[Event]) -> list[Event]:
-    return [*_meetings(events), *_meetings_with_operators(events)]
+    return [*_meetings(events), *_meetings_with_operators(events), *_batches_at_failovers(events)]
+
+
+def _batches_at_failovers(events: list[Event]) -> list[Event]:
+    """Return workflows that are written in several commits just as a failover comes."""
+    workflow = {"act": "submit_workflow", "namespace": "default", "kind": "simple", "plan": [], "join": "all"}
+    times = [each["t"] for each in events if each.get("fault") == "failover"]
+    found = [
+        workflow | {"id": f"batches{at}.{number}", "t": t, "plans": [[]] * 6}
+        for at, t in enumerate(times)
+        for number in range(2)
+    ]
+    return [*found, {"act": "set_up", "small": "parts"}] if found else []
 
 
 def _meetings(events: list[Event]) -> list[Event]:
