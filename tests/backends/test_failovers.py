@@ -156,7 +156,8 @@ SCENES = (
     create_a_budget,
     retire_a_version,
     *(each for each in scenes.SCENES if each is not scenes.create_a_large_workflow),
-    *scenes.OTHER_SCENES,
+    # The commits of a bulk change are independent: a failover takes back any of them, as it does single changes.
+    *(each for each in scenes.OTHER_SCENES if each is not scenes.cancel_many),
 )
 
 
