@@ -139,7 +139,7 @@ class Simulation:
         self.events = [event for event in case.events if event["act"] != "set_up"]
         setup = {name: event[name] for event in case.events if event["act"] == "set_up" for name in event}
         calls.KEPT_BYTES_MAX = setup.get("result_bytes", calls.KEPT_BYTES_MAX)
-        small = [event["small"] for event in case.events if "small" in event]
+        small = list(dict.fromkeys(event["small"] for event in case.events if "small" in event))
         if any(event.get("fault") in ("echoes", "stray_requests") for event in case.events):
             small = [each for each in small if each != "reports"]  # a late copy needs the usual memory
         bounds.lower([*small, *bounds.OF_STORES] if small and case.url else small)
