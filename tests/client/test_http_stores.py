@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from flowfabric import backends
 from flowfabric.backends.clock import ManualClock
@@ -21,6 +22,7 @@ from flowfabric.contract.backend import ACCEPTED
 from flowfabric.contract.errors import (
     ExecutionNotFound,
     FlowFabricError,
+    InvalidBody,
     InvalidInput,
     Misuse,
     OutcomeUnknown,
@@ -43,7 +45,9 @@ from flowfabric.contract.lane import LaneList, LaneSetState
 from flowfabric.contract.operations import OPERATIONS, STORES
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.states import LaneState
+from flowfabric.contract.step import StepDone, StepsStore
 from flowfabric.contract.stream import StreamTail
+from flowfabric.rules import fencing
 from flowfabric.server import app as application
 from flowfabric.server.run import listening
 from flowfabric.server.settings import ServerSettings
@@ -401,6 +405,29 @@ async def test_an_earlier_server_gets_no_fields_that_it_refuses(
         about = ExecutionDescribe(execution_id=created.results[0].execution_id)
         found = await stores.execution.describe(about)
         assert found.fairness_key == ("a" if accepted else None)
+    await stores.close()
+
+
+async def test_earlier_and_later_servers_share_an_address(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A refused field is left out at once. The write then lacks its number, and does not count as lost."""
+    monkeypatch.setattr(older, "LEARN_AGAIN_S", 0.0)
+    stores, guard = HttpStores(served.url), fencing.guard
+
+    def as_earlier(loaded, fence):
+        refusal = InvalidBody("unknown field fence.write", field="fence.write")
+        return fencing.refuse(refusal) if fence.write else guard(loaded, fence)
+
+    await stores.execution.create(ExecutionCreate(kind=Kind("k")))
+    lease = (await claim(stores))[0]
+    for number, (server, after) in enumerate([(guard, ""), (as_earlier, "1-1"), (guard, "1-2")], 1):
+        monkeypatch.setattr(fencing, "guard", server)
+        fence, steps = replace(lease.fence, write=number, after=after), (StepDone(name=str(number)),)
+        stored = await stores.step.store(
+            StepsStore(execution_id=lease.execution_id, fence=fence, steps=steps)
+        )
+        assert stored.steps == number
     await stores.close()
 
 

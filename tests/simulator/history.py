@@ -65,6 +65,8 @@ class History(logging.Handler):
         self.calls: list[Call] = []
         self.requests: list[tuple[float, str, Any]] = []
         """Calls as they arrived: a server that dies may have carried out some that are not in `calls`."""
+        self.sent_at: dict[int, float] = {}
+        """When each command of `requests` was sent to its server, by its `id`."""
         self.notes: dict[str, list[Any]] = defaultdict(list)
         self.faults: list[Fault] = []
         self.lines: list[tuple[float, str]] = []

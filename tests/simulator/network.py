@@ -75,6 +75,7 @@ class Exchange:
     def __init__(self, network: Network, operation: Any, command: Any) -> None:
         self.network, self.operation, self.command = network, operation, command
         self.sender: Any = PROCESS.get()
+        self.sent_at = now()
         self.server: Process | None = None
         self.answer = Loop.current.create_future()
         self.hung_up = asyncio.Event()
@@ -114,6 +115,7 @@ class Exchange:
     async def _serve(self, application: Any) -> None:
         history, began, name = History.current, now(), self.operation.name
         history.requests.append((began, name, self.command))
+        history.sent_at.setdefault(id(self.command), self.sent_at)
         history.reach(name)
         try:
             with watching(name, self.command):

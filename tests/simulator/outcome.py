@@ -24,6 +24,7 @@ from tests.simulator import relays, sagas, scripted
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS
 from tests.simulator.loop import Loop
+from tests.simulator.losses import find_changed_partitions
 
 NEVER = float("inf")
 
@@ -86,6 +87,7 @@ class Outcome:
         self._failover_at = max(
             (each.ended for each in history.faults if each.name == "failover"), default=-1.0
         )
+        self._changed_partitions = find_changed_partitions(history)
         self._restarted = {each.execution_id for each in history.requested("execution.replay")}
         self._repeating = {note.run for note in history.notes["repeats"]}
         """Runs that have begun anew with the same names."""
@@ -119,6 +121,8 @@ class Outcome:
         """Whether a failover may have lost some of a run's history."""
         if self.has_all_writes:
             return False
+        if not self.has_own_clock:
+            return run is None or int(run[4 : run.index("}")]) in self._changed_partitions
         found = self.runs.get(run)
         return (
             found is None

@@ -9,6 +9,8 @@ from datetime import datetime
 from itertools import pairwise
 from typing import Any
 
+from msgspec.structs import replace
+
 from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG
 from flowfabric.contract.states import TERMINAL_STATES
 from flowfabric.worker.replay.timers import EXPIRED
@@ -59,11 +61,20 @@ def check_fences(outcome: Outcome, history: History) -> None:
             continue
         if outcome.epoch_at(run, call.began - 0.001) > fence.lease_epoch and call.name != "lease.release":
             earlier = [
-                at for at, _, command in history.requests if command == call.command and at < call.began
+                at
+                for at, _, command in history.requests
+                if at < call.began and _is_copy(command, call.command)
             ]
             if not earlier and run not in seen:
                 seen.add(run)
                 history.violate(f"a former holder is heard: {call.name}", call.command, run)
+
+
+def _is_copy(one: Any, other: Any) -> bool:
+    """Compare a command with a holder's. Each try of a write has its own number."""
+    if type(one) is not type(other) or one.fence is None:
+        return False
+    return replace(one, fence=replace(one.fence, write=other.fence.write, after=other.fence.after)) == other
 
 
 def check_own_leases(outcome: Outcome, history: History) -> None:
@@ -157,7 +168,7 @@ def check_step_counts(outcome: Outcome, history: History) -> None:
         # A frozen worker gets its answer late, and the next holder may have forgotten those steps by then.
         is_in_order = outcome.epoch_at(run, call.ended) <= command.fence.lease_epoch
         for step in command.steps if call.is_ok and is_in_order else ():
-            is_again = stored.setdefault((run, step.name), command) != command
+            is_again = not _is_copy(stored.setdefault((run, step.name), command), command)
             if is_again and command.after is not None and run not in anew and outcome.is_one_story(run):
                 history.violate("a stored name is sent as a new one", command, run)
 
@@ -228,7 +239,8 @@ def _has_gone_on(history: History, note: Any) -> bool:
     begun = [(each.run, each.epoch, each.t) for each in history.notes["begin"]]
     for call in history.called("flow.call", "suspension.suspend"):
         if call.is_ok and not getattr(call.command, "undoes", False):
-            begun.append((call.command.execution_id, call.command.fence.lease_epoch, call.began))
+            sent_at = history.sent_at.get(id(call.command), call.began)
+            begun.append((call.command.execution_id, call.command.fence.lease_epoch, sent_at))
     return any((run, epoch) == (note.run, note.epoch) and at > note.t for run, epoch, at in begun)
 
 

@@ -25,7 +25,7 @@ from flowfabric.contract.budget import BudgetChange
 from flowfabric.contract.conditions import OperatorOnly, TimeoutOnly
 from flowfabric.contract.execution_changes import ExecutionUnblock
 from flowfabric.contract.lane import LaneSetState
-from flowfabric.contract.states import TERMINAL_STATES, LaneState, PublicState
+from flowfabric.contract.states import TERMINAL_STATES, LaneState
 from flowfabric.contract.suspension import SuspensionList, SuspensionResume
 from flowfabric.worker import calls
 from tests.simulator import (
@@ -257,21 +257,11 @@ class Simulation:
                 for name in ("xenia", "yann"):
                     if await try_once(run.approve(key, by=name)) is None:
                         await try_once(run.signal(key, "the end"))
-        for info in live if self.history.had("failover") else ():
-            is_stuck = info.public_state is PublicState.SUSPENDED and self._is_quiet()
-            if is_stuck and info.current_attempt_index:  # the rerun of its call may be lost
-                await try_once(
-                    client.stores.suspension.resume(SuspensionResume(execution_id=info.execution_id))
-                )
 
     def _needs_operator(self, waiting: Any) -> bool:
         """Whether a script's wait has escalated, or had no other end from its beginning."""
         is_escalated = waiting.timeout_behavior.value == "escalate"
         return waiting.timeout_at_ms is None and (is_escalated or isinstance(waiting.condition, OperatorOnly))
-
-    def _is_quiet(self) -> bool:
-        """Whether no task has started for half the time after which runs count as stuck."""
-        return all(note.t < now() - STUCK_S / 2 for note in self.history.notes["start"][-1:])
 
     async def _cancel_endless(self, live: list[Any]) -> None:
         parents = {info.execution_id: info.flow_id for info in live}

@@ -24,6 +24,7 @@ from flowfabric.backends.sqlite.writer import Writer
 from flowfabric.contract.errors import OutcomeUnknown, ResourceExhausted, Unavailable
 from tests.simulator.commits import WatchedLedger
 from tests.simulator.loop import EPOCH_S, PROCESS, Loop, Process, now
+from tests.simulator.losses import note_losses
 from tests.simulator.records import Records
 
 RETENTION_MS = 600_000
@@ -102,6 +103,7 @@ class Store:
     def fail_over(self, snapshot: tuple[sqlite3.Connection, Counter[int]]) -> None:
         """Forget all writes since a snapshot."""
         copy, commits = snapshot
+        note_losses(self.connection, copy)
         copy.backup(self.connection)
         self.commits = commits.copy()
         self.version += 1

@@ -94,6 +94,8 @@ async def _check_overviews(backend: Any, history: History) -> None:
 
 async def _fsck(backend: Any, history: History) -> None:
     for finding in (await backend.maintenance.fsck()).findings[:20]:
+        if "a failover has lost" in finding.message and history.had("failover"):
+            continue
         history.violate(f"fsck: {finding.invariant}", finding.message, finding.subject)
 
 

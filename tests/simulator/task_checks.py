@@ -345,17 +345,13 @@ def check_errors(outcome: Outcome, history: History) -> None:
             is_over = _is_answer(error) or "this attempt has ended" in str(error)
             is_away = isinstance(error, TRANSIENT) or getattr(error, "kind", "") in TRANSIENT_NAMES
             is_over = is_over or (is_away and _is_dropped(history, note))
-            # A failover may leave a journal with a cancel, but without its timer.
-            # It may also lose frames, and the stream then refuses later ones.
-            is_of_loss = isinstance(error, TimeoutError) or getattr(error, "kind", "") == "FrameSequenceGap"
-            is_own = is_own or (is_of_loss and outcome.may_be_forgotten(note.run))
             if not (is_own or is_of_step or is_over):
                 history.violate(f"a task gets {type(error).__name__}", (error, note), note.run)
     for run_id, run in outcome.runs.items():
         known = CATEGORIES | (OF_SCRIPTS if run.info.kind == scripted.KIND else set())
         if run.state == "failed" and run.result.category not in known:
             is_excused = run.result.category == "not_undone" and _may_not_undo(run.result, outcome, history)
-            if not is_excused and not outcome.may_be_forgotten(run.info.tags.get(UNDOES_TAG, run_id)):
+            if not is_excused:
                 history.violate(f"a run fails as {run.result.category}", run.result, run_id)
 
 

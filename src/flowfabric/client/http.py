@@ -159,6 +159,7 @@ class HttpStores:
         """A FlowFabric server has answered at the URL."""
         self._capabilities: Capabilities | None = None
         self._learned_at: float = 0.0
+        self._older: Final = older.Fitter()
         self._first_answer: asyncio.Event | None = None
         self._minted: Iterator[ExecutionId] = iter(())
         """Ids for single creates, once the capabilities are known."""
@@ -297,7 +298,7 @@ class HttpStores:
         else:
             command = resend.with_ids(command)
         if older.wants(command):
-            command = older.without_unknown(command, await self._up_to_date(command, begun))
+            command = self._older.fit(command, await self._up_to_date(command, begun))
         wait_ms: int = getattr(command, "wait_ms", 0) if operation.long_wait else 0
         wait_until = begun + wait_ms / 1_000
         repeatable = resend.is_repeatable(operation, command)
@@ -315,11 +316,7 @@ class HttpStores:
                 if still_ms < wait_ms - 100:
                     command = msgspec.structs.replace(command, wait_ms=still_ms)
             patience_s = self._attempt_timeout_s + more_s + still_ms / 1_000 if repeatable else remaining_s
-            answer = await self._joiner.exchange(
-                operation, command, min(patience_s, remaining_s), long=still_ms > 0
-            )
-            if not 200 <= answer.status < 300:
-                raise _as_trouble(self._error(answer, operation.name), answer)
+            answer = await self._exchange(operation, command, min(patience_s, remaining_s), long=still_ms > 0)
             reply = self._decode(answer, partial(wire.decode_reply, operation))
             if isinstance(reply, ExecutionsCreated):
                 try:
@@ -339,6 +336,19 @@ class HttpStores:
                 reply = LeasesClaimed(leases=await renew_all(reply.leases, self.lease.renew))
             self._claims.pop(command.claim_id, None)
         return reply
+
+    async def _exchange(
+        self, operation: Operation, command: msgspec.Struct, timeout_s: float, *, long: bool
+    ) -> Answer:
+        """Send a command, and again without a dispensable field that an earlier server at the same address refuses."""
+        while True:
+            answer = await self._joiner.exchange(operation, command, timeout_s, long=long)
+            if 200 <= answer.status < 300:
+                return answer
+            fewer = older.without_refused(self._capabilities, command, self._error(answer, operation.name))
+            if fewer is None:
+                raise _as_trouble(self._error(answer, operation.name), answer)
+            self._capabilities, command = fewer, self._older.fit(command, fewer)
 
     def _was_sent(self, command: LeaseClaim) -> bool:
         """Note that a claim is sent; say whether it was before, and not answered."""

@@ -16,10 +16,11 @@ from flowfabric.contract.errors import FlowFabricError, MethodNotAllowed, RouteN
 from flowfabric.contract.execution import ExecutionCreateMany
 from flowfabric.contract.field_types import fields_of
 from flowfabric.contract.flow import FlowCall, FlowCreate
+from flowfabric.contract.payloads import Fence
 
 LEARN_AGAIN_S: Final = 60.0
 """A server that lacked a field is asked again after so long: it may have been upgraded."""
-
+LEASES_KNOWN_MAX: Final = 10_000
 
 _PARTS: Final[Mapping[type[msgspec.Struct], str]] = {
     ExecutionCreateMany: "executions",
@@ -32,6 +33,8 @@ _PARTS: Final[Mapping[type[msgspec.Struct], str]] = {
 def wants(command: msgspec.Struct) -> tuple[str, ...]:
     """Return the fields that this command uses and an earlier server may not know, by their names in capabilities."""
     found = _dispensable_fields_of(command)
+    if (fence := getattr(command, "fence", None)) is not None:
+        found += _dispensable_fields_of(fence)
     where = _PARTS.get(type(command))
     if where is not None:
         found = tuple(
@@ -56,6 +59,41 @@ def explain_older(error: FlowFabricError, what: str, url: str) -> FlowFabricErro
     else:
         return error
     return type(error)(message, **error.details)
+
+
+def without_refused(
+    capabilities: Capabilities | None, command: msgspec.Struct, error: FlowFabricError
+) -> Capabilities | None:
+    """Return the capabilities without the command's dispensable field that an error names, if it names one."""
+    field = str(error.details.get("field")).rpartition(".")[2]
+    refused = {name for name in wants(command) if name.endswith(f".{field}")}
+    if capabilities is None or not refused or not error.message.startswith("unknown field"):
+        return None
+    return msgspec.structs.replace(
+        capabilities, accepts=tuple(each for each in capabilities.accepts if each not in refused)
+    )
+
+
+class Fitter:
+    """Fits the commands of one client to its servers."""
+
+    def __init__(self) -> None:
+        self._unnumbered: Final[dict[str | None, None]] = {}
+        """Leases of which a write went out without its number. A newer server would take that one for lost."""
+
+    def fit(self, command: msgspec.Struct, capabilities: Capabilities) -> msgspec.Struct:
+        """Leave out the dispensable fields that a server would refuse or misread."""
+        fence: Fence | None = getattr(command, "fence", None)
+        if fence is not None and (fence.write or fence.after):
+            if "Fence.write" not in capabilities.accepts or "Fence.after" not in capabilities.accepts:
+                self._unnumbered[fence.lease_id] = None
+                if len(self._unnumbered) > LEASES_KNOWN_MAX:
+                    del self._unnumbered[next(iter(self._unnumbered))]
+            if fence.lease_id in self._unnumbered:
+                command = msgspec.structs.replace(
+                    command, fence=msgspec.structs.replace(fence, write=0, after="")
+                )
+        return without_unknown(command, capabilities)
 
 
 def without_unknown(command: msgspec.Struct, capabilities: Capabilities) -> msgspec.Struct:

@@ -31,6 +31,7 @@ from flowfabric.contract.ids import ExecutionId, Namespace, PartitionCounts, Wor
 from flowfabric.contract.lane import LaneStore
 from flowfabric.contract.lease import LeaseStore
 from flowfabric.contract.notice import NoticeStore
+from flowfabric.contract.payloads import Fence
 from flowfabric.contract.quota import QuotaStore
 from flowfabric.contract.schedule import SchedulePublish, ScheduleSet, ScheduleStore, ScheduleTrigger
 from flowfabric.contract.signal import SignalStore
@@ -67,6 +68,7 @@ DISPENSABLE: Final[Mapping[type[msgspec.Struct], tuple[str, ...]]] = {
     ExecutionFail: ("runs_on", "traceback"),
     ExecutionReadContext: ("in_parts",),
     ExecutionReadResult: ("in_parts",),
+    Fence: ("after", "write"),
     FlowCall: ("former_digests", "undone_at_ms"),
     FlowCreate: ("creator",),
     FlowMember: ("fairness_key", "weight"),
@@ -76,7 +78,7 @@ DISPENSABLE: Final[Mapping[type[msgspec.Struct], tuple[str, ...]]] = {
     StepsRestart: ("is_last",),
     StepsStore: ("after", "is_last"),
     Suspend: ("calls",),
-    WaitpointCreate: ("submitters",),
+    WaitpointCreate: ("created_at_ms", "submitters"),
     WorkerRegister: ("tasks",),
 }
 """Fields that earlier versions refuse and can do without: sent only to servers that accept them."""

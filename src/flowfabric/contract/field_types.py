@@ -35,7 +35,7 @@ _ENUMS_STAY: Final = {
 }
 """Stored ids and digests follow from the formatted text of these fields."""
 _SKIPPED: Final = ("AllOf", "AnyOf", "Fence")
-"""Conditions nest without a bound, and a fence is only compared."""
+"""Conditions nest without a bound, and a fence checks itself."""
 _ITEMS: Final = ("ExecutionCreate", "SignalDeliver")
 """In a batch, each of these is checked and refused by itself."""
 

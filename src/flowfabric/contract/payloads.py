@@ -14,7 +14,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from flowfabric.contract import ids, limits
+from flowfabric.contract import ids, limits, write_numbers
 from flowfabric.contract.command import Command, by
 from flowfabric.contract.errors import FenceRequired, InvalidInput, PartialFence
 from flowfabric.contract.ids import AttemptId, ExecutionId, Lane, LeaseId
@@ -109,6 +109,11 @@ class Fence(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     attempt_id: AttemptId | None = None
     lane: Lane | None = None
     route: str | None = None
+    write: int = 0
+    """The holder's number for a call of `step.store`, `step.restart`, `suspension.create_waitpoint` or `flow.call`."""
+    after: str = ""
+    """The numbers of this lease's acknowledged writes, such as `1-5,7-7`. If a failover has lost one, these four calls
+    and the ends of a lease are refused with `stale_lease`, and `kept_writes` names the others."""
 
     def check(self) -> None:
         """Refuse a fence with a part missing or malformed."""
@@ -117,6 +122,13 @@ class Fence(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
         ids.check_uuid(self.lease_id, "lease_id")
         ids.check_uuid(self.attempt_id, "attempt_id")
         ids.check_range(self.lease_epoch, "lease_epoch", 0, 2**53 - 1)
+        if self.write:
+            ids.check_range(self.write, "write", 0, write_numbers.NUMBER_MAX)
+        if self.after and not write_numbers.FORM.fullmatch(self.after):
+            raise InvalidInput(
+                f"after has up to {write_numbers.RANGES_MAX} ranges of numbers, such as 1-5,7-7",
+                field="after",
+            )
 
 
 CheckedFence = Annotated[Fence, by(Fence.check)]

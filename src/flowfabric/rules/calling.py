@@ -154,6 +154,8 @@ def _is_changed(command: FlowCall, child: Subject) -> bool:
 
 def _settle_and_reply(view: View, command: FlowCall, waitpoint: str, child: Subject) -> FlowCalled:
     settle(view, [child.id])
+    caller = view.the(command.execution_id)
+    caller.record = fencing.note_write(caller.record, command.fence)
     return FlowCalled(
         child_id=child.id,
         has_ended=child.relations.counted not in (WAITING, ACTIVE),

@@ -1,29 +1,35 @@
 """Guards of fenced operations, in their one order, and the answers to repetitions.
 
 The order is: a repetition gets its first answer; the execution must be active; its lease neither revoked nor recorded
-as expired; and the fence must match in every part given. A lease whose time is over is its holder's until the loss is
-recorded, which is what lets others take over: a holder that comes back after an outage goes on.
+as expired; the fence must match in every part given; and the store must have the writes that the fence follows. A lease
+whose time is over is its holder's until the loss is recorded, which is what lets others take over: a holder that comes
+back after an outage goes on.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final, TypeVar
+from functools import wraps
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 from msgspec.structs import replace
 
+from flowfabric.contract import write_numbers
 from flowfabric.contract.attempt import FencedAnswer
 from flowfabric.contract.errors import ExecutionNotActive, LeaseExpired, LeaseRevoked, Refused, StaleLease
 from flowfabric.contract.execution import ExecutionRecord
-from flowfabric.contract.payloads import Fence
+from flowfabric.contract.payloads import Fence, HeldCommand
 from flowfabric.contract.states import LifecyclePhase, OwnershipState
-from flowfabric.rules.decision import Decision, Loaded
-from flowfabric.rules.transitions import with_answer
+from flowfabric.rules.decision import Decision, Declared, Loaded
+from flowfabric.rules.transitions import ANSWERS_KEPT, with_answer
 
 Reply = TypeVar("Reply")
 
 _LAST: Final = "last"
 """In the place of a digest: the entry is a mark, and no answer."""
+_WRITES: Final = "writes"
+"""In the place of an operation: the entry's digest has the numbers of a lease's writes."""
+_NO_REPLY: Final = msgspec.Raw(b"{}")
 
 
 class _Mark(msgspec.Struct):
@@ -116,7 +122,52 @@ def guard(loaded: Loaded, fence: Fence | None) -> Decision[Any] | None:
         or (fence.route is not None and fence.route != loaded.definition.route)
     ):
         return refuse(StaleLease(lease_epoch=lease.lease_epoch))
+    if fence.after and not write_numbers.has_all(kept := _find_writes(record), fence.after):
+        problem = "the store has lost writes of this lease: send them again"
+        return refuse(StaleLease(problem, lease_epoch=lease.lease_epoch, **{write_numbers.KEPT: kept}))
     return None
+
+
+def _find_writes(record: ExecutionRecord) -> str:
+    for each in record.attempt.answered if record.attempt is not None else ():
+        if each.operation == _WRITES and each.lease_epoch == record.lease_epoch:
+            return each.digest
+    return ""
+
+
+def note_write(record: ExecutionRecord, fence: Fence | None) -> ExecutionRecord:
+    """Remember the number of an accepted write while its lease lasts, also if it has changed nothing else."""
+    attempt, lease = record.attempt, record.lease
+    if not (
+        fence and fence.write and attempt and lease and record.state.ownership_state is OwnershipState.LEASED
+    ):
+        return record
+    if (fence.lease_id, fence.lease_epoch) != (lease.lease_id, lease.lease_epoch):
+        return record  # a repetition is answered under later leases too
+    entry = FencedAnswer(
+        operation=_WRITES,
+        lease_id=lease.lease_id,
+        lease_epoch=lease.lease_epoch,
+        digest=write_numbers.add(_find_writes(record), fence.write, closes_gaps=True),
+        reply=_NO_REPLY,
+    )
+    others = [each for each in attempt.answered if each.operation != _WRITES]
+    return replace(record, attempt=replace(attempt, answered=(*others, entry)[-ANSWERS_KEPT:]))
+
+
+def numbered(rule: Declared) -> Declared:
+    """Have a rule about one run note the number of each write that it accepts."""
+
+    @wraps(rule)
+    def decide(loaded: Loaded, command: HeldCommand, now_ms: int, *args: Any, **more: Any) -> Decision[Any]:
+        decision = rule(loaded, command, now_ms, *args, **more)
+        if decision.refusal is not None:
+            return decision
+        record = decision.record or replace(loaded.record, last_mutation_at_ms=now_ms)
+        noted = note_write(record, command.fence)
+        return decision if noted is record else replace(decision, record=noted)
+
+    return cast("Declared", decide)
 
 
 def guard_journal(loaded: Loaded, fence: Fence | None) -> Decision[Any] | None:

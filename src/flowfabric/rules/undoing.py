@@ -20,6 +20,7 @@ from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.policies import without_limits
 from flowfabric.contract.relations import UNDOES_TAG
 from flowfabric.contract.states import PublicState
+from flowfabric.rules import fencing
 from flowfabric.rules.calling import NewCall, calling
 from flowfabric.rules.due_between import is_flow, is_undo_due
 from flowfabric.rules.flow import adopt, write
@@ -36,6 +37,9 @@ _ENCODE: Final = msgspec.json.encode
 def call_later(view: View, command: FlowCall, child_id: ExecutionId) -> FlowCalled:
     """Note what is to be called if a running execution ends without success."""
     caller, waitpoint = calling(view, command)
+    caller.record = fencing.note_write(caller.record, command.fence)
+    # Earlier versions read the stored command, and refuse fields that they do not know.
+    command = replace(command, fence=command.fence and replace(command.fence, write=0, after=""))
     _note(caller, command)
     below, above = caller, view.parent(caller)
     while above is not None and not (below.relations.outlives and above.has_succeeded):

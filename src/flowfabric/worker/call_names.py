@@ -7,7 +7,6 @@ import threading
 from collections.abc import Container, Iterable, Sequence
 from typing import Any
 
-from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.step import UNDOER
 
 
@@ -45,10 +44,8 @@ class CallNames:
         """The former names of the called tasks that have any."""
         self.inherited: set[str] = set()
         """Former names that a call has taken over."""
-        self.children: dict[str, ExecutionId] = {}
-        """The called runs, by the keys of the waitpoints that hear of their ends."""
         self.by_key: dict[str, str] = {}
-        """The names of the calls that have waited, by the same keys."""
+        """The names of the calls that have waited, by the keys of the waitpoints that hear of their ends."""
         self.ended: set[str] = set()
         """The keys whose wait has ended in this start. A call that is cut off after that waits no second time."""
         self.take_failures: set[str] = set()

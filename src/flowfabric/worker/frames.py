@@ -1,6 +1,7 @@
 """Writing an attempt's stream: frames are numbered, batched, and appended in order, one append in flight.
 
 A lost reply is answered by sending the same frames with the same sequences again, for as long as the lease may live.
+So is a gap that a failover has left, while the lost frames are among the latest.
 In buffered mode a caller waits only while too much is queued; in durable mode until its frame is acknowledged. Nothing
 is lost silently: an append that is refused fails the next write and the flush that precedes every end of an attempt.
 """
@@ -10,11 +11,17 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from contextlib import suppress
-from typing import Final
+from typing import Final, cast
 
 from flowfabric.contract import limits
 from flowfabric.contract.backend import Stores
-from flowfabric.contract.errors import FlowFabricError, Misuse, RetentionLimitExceeded, Unavailable
+from flowfabric.contract.errors import (
+    FlowFabricError,
+    FrameSequenceGap,
+    Misuse,
+    RetentionLimitExceeded,
+    Unavailable,
+)
 from flowfabric.contract.lease import Lease
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.states import FrameMode
@@ -23,6 +30,7 @@ from flowfabric.payloads.settings import frame_bytes_max
 from flowfabric.worker.branches import start_aside
 from flowfabric.worker.in_step import is_in_step
 from flowfabric.worker.leases import HeldLease
+from flowfabric.worker.write_log import REPAIRS_MAX
 
 LINGER_S: Final = 0.01
 """How long a buffered frame may wait for company."""
@@ -34,6 +42,8 @@ BATCH_BYTES_MAX: Final = limits.BODY_APPEND_MAX - 4 * 1024
 QUEUE_FRAMES_MAX: Final = 1_024
 QUEUE_BYTES_MAX: Final = 1024 * 1024
 FRAME_ENVELOPE_BYTES: Final = 320
+SENT_BYTES_MAX: Final = 512 * 1024
+"""Of acknowledged frames that are kept for a failover."""
 
 
 def is_durable(lease: Lease) -> bool:
@@ -55,6 +65,9 @@ class FrameWriter:
         self._durable: bool = is_durable(lease)
         self._queue: deque[FrameInput] = deque()
         self._queued_bytes: int = 0
+        self._sent: deque[tuple[StreamAppend, int]] = deque()
+        """The latest appends, with their sizes."""
+        self._sent_bytes: int = 0
         self._sender: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._progressed: asyncio.Event = asyncio.Event()
@@ -130,6 +143,7 @@ class FrameWriter:
                 await self.flush()
         finally:
             self._closed = True
+            self._sent.clear()
             if self._timer is not None:
                 self._timer.cancel()
                 self._timer = None
@@ -166,8 +180,12 @@ class FrameWriter:
     async def _send_all(self) -> None:
         try:
             while self._queue and self._error is None:
-                batch = self._take_batch()
-                await self._held.persist(self._stores.stream.append, batch)
+                batch, size = self._take_batch()
+                await self._append(batch)
+                self._sent.append((batch, size))
+                self._sent_bytes += size
+                while self._sent and self._sent_bytes > SENT_BYTES_MAX:
+                    self._sent_bytes -= self._sent.popleft()[1]
                 self._acked = batch.frames[-1].sequence
                 self._progressed.set()
         except FlowFabricError as error:
@@ -178,7 +196,21 @@ class FrameWriter:
             self._sender = None
             self._progressed.set()
 
-    def _take_batch(self) -> StreamAppend:
+    async def _append(self, batch: StreamAppend) -> None:
+        """Append frames, after the earlier ones that the store has lost."""
+        lost: list[StreamAppend] = []
+        for left in reversed(range(REPAIRS_MAX)):
+            try:
+                for each in (*lost, batch):
+                    await self._held.persist(self._stores.stream.append, each)
+                return
+            except FrameSequenceGap as gap:
+                first = cast("int", gap.details["expected"])
+                lost = [each for each, _ in self._sent if each.frames[-1].sequence >= first]
+                if not (left and lost and lost[0].frames[0].sequence <= first):
+                    raise
+
+    def _take_batch(self) -> tuple[StreamAppend, int]:
         frames: list[FrameInput] = []
         size = 0
         while self._queue and len(frames) < BATCH_FRAMES_MAX:
@@ -188,12 +220,13 @@ class FrameWriter:
             size += cost
             frames.append(self._queue.popleft())
         self._queued_bytes -= size
-        return StreamAppend(
+        batch = StreamAppend(
             execution_id=self._held.lease.execution_id,
             attempt_index=self._held.lease.attempt_index,
             fence=self._held.lease.fence,
             frames=tuple(frames),
         )
+        return batch, size
 
     def _fail(self, error: FlowFabricError) -> None:
         self._error = error

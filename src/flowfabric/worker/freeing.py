@@ -23,7 +23,7 @@ _OF_ATTEMPT: Final = (
     *("fatal", "branches", "cancelled_task", "replays"),
 )
 """The optional parts that lead back to an attempt. A late call of its context makes new ones."""
-_OF_STEPS: Final = ("sequencer", "failures", "_cancels", "waits", "inboxes", "undos", "reuse")
+_OF_STEPS: Final = ("sequencer", "failures", "_cancels", "waits", "inboxes", "recounts", "undos", "reuse")
 """The parts that lead back to its steps. A late call is refused before it needs one."""
 
 
@@ -73,7 +73,7 @@ def _cut(attempt: Attempt) -> None:
     attempt.held.lease = replace(attempt.lease, input=_NO_INPUT)
     attempt.outcome = Outcome(None)
     attempt.pause = attempt.pause and PauseRequested(None)
-    attempt.calls = []
+    attempt.calls, attempt.writes = [], None
 
 
 def _leave_handler() -> None:

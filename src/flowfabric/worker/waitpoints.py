@@ -49,8 +49,10 @@ async def create_waitpoint(
         not_submitter=signers is not None and signers.not_submitter,
     )
     await journal.flush()  # a rerun from the previous wait finds later waitpoints by their time
+    kept, create = await journal.read(), run.stores.suspension.create_waitpoint
+    only_reads = name in kept.waitpoints and not (kept.waitpoints[name].is_early or kept.was_rerun)
     try:
-        return await run.send(run.stores.suspension.create_waitpoint, command)
+        return await run.send(create if only_reads else run.numbered(create), command)
     except AboutChanged:
         remedy = "have a step return what it is about, or give the wait a new name"
         if (await journal.read()).undone:

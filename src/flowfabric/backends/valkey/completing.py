@@ -78,7 +78,7 @@ class Completer:
     async def _complete(self, command: ExecutionComplete) -> int | None:
         """Complete an execution and return the instant; None, and nothing was done, when that takes the rules."""
         fence, payload = command.fence, command.result
-        if fence is None or fence.lease_id is None or fence.attempt_id is None:
+        if fence is None or fence.lease_id is None or fence.attempt_id is None or fence.after:
             return None
         if payload is not None and len(payload.data) > INLINE_BYTES_MAX:
             return None

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from flowfabric.contract import limits
-from flowfabric.contract.conditions import AnyOf, Condition, Count, Single, keys_of
+from flowfabric.contract.conditions import AnyOf, Condition, Count, Single
 from flowfabric.contract.errors import FlowFabricError
 from flowfabric.contract.relations import called_by
 from flowfabric.contract.states import TerminalOutcome
@@ -119,18 +119,14 @@ class OpenWaits:
         # The list of approvals must not miss one that waits beside a timer.
         is_approval = SuspensionReason.WAITING_FOR_APPROVAL in reasons
         lease = self._run.lease
-        condition, children = _condition_of(waits, gathered), self._steps.calls.children
-        keys = keys_of(condition)
-        called = [child for key, child in children.items() if key in keys]
         pause = PauseRequested(None)
         pause.suspend = Suspend(
             execution_id=lease.execution_id,
             fence=lease.fence,
-            condition=condition,
+            condition=_condition_of(waits, gathered),
             reason=SuspensionReason.WAITING_FOR_APPROVAL if is_approval else reasons[0],
             timeout_at_ms=min(ends, default=None),
             timeout_behavior=TimeoutBehavior.RESUME,
-            calls=tuple(called[-limits.WAITPOINTS_MAX :]),  # a failover loses the latest
         )
         self._run.pause = pause
         return pause

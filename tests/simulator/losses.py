@@ -1,0 +1,46 @@
+"""The runs whose history a failover has changed. Checks excuse only these, and their relatives."""
+
+from __future__ import annotations
+
+import sqlite3
+
+from tests.simulator.history import History
+
+ENDS = ("execution.complete", "execution.fail", "execution.delay", "suspension.suspend", "lease.release")
+_RUNS = """
+    SELECT uuid, partition, public_state, record,
+        (SELECT count(*) FROM event WHERE seq = e.seq), (SELECT count(*) FROM frame WHERE seq = e.seq)
+    FROM execution e
+"""
+
+
+def note_losses(now: sqlite3.Connection, snapshot: sqlite3.Connection) -> None:
+    """Note each run that differs from a snapshot, and whether its holder can make the lost writes again."""
+    later, earlier = ({row[0]: row for row in each.execute(_RUNS)} for each in (now, snapshot))
+    for uuid, row in (earlier | later).items():
+        was = earlier.get(uuid)
+        if was != later.get(uuid):
+            is_held = was is not None and was[2] == "active" and was[4:] == row[4:]
+            History.current.note("lost", uuid.hex(), partition=row[1], is_held=is_held)
+
+
+def find_changed_partitions(history: History) -> set[int]:
+    """Return the partitions of these runs. Relatives share one."""
+    return {
+        note.partition for note in history.notes["lost"] if not (note.is_held and _is_repaired(history, note))
+    }
+
+
+def _is_repaired(history: History, note) -> bool:
+    """Whether the holder has ended its lease afterwards, with the writes that the store checks then."""
+
+    def is_own(command) -> bool:
+        return getattr(command, "fence", None) and command.execution_id.replace("-", "").endswith(note.run)
+
+    epochs = [
+        command.fence.lease_epoch for at, _, command in history.requests if at <= note.t and is_own(command)
+    ]
+    ends = (call.command for call in history.called(*ENDS) if call.is_ok and call.began > note.t)
+    return any(
+        is_own(end) and end.fence.after and end.fence.lease_epoch == max(epochs, default=0) for end in ends
+    )
