@@ -22,8 +22,8 @@ from flowfabric.testing import Lab
 from flowfabric.worker import frames, write_log
 from tests.backends.test_failovers import go_back
 
-LOST_MAX = int(os.environ.get("FLOWFABRIC_LOST_COMMITS", "2"))
-"""The longest range."""
+ALL = os.environ.get("FLOWFABRIC_LOST_COMMITS") == "all"
+"""Else only ranges that keep the leases: the others end like a crash."""
 LEASE_S = limits.LEASE_TTL_MAX_MS / 1_000 + 60
 
 app = App("lost_writes")
@@ -160,6 +160,8 @@ class Failover:
     def __init__(self, writer, lost: range) -> None:
         self.commits, self.keeps_leases = 0, True
         self._writer, self._lost, self._write = writer, lost, writer.write
+        self.events: dict[int, int] = {}
+        """How many events of leases and signals there were before each commit."""
         self._before, self._one_at_a_time = None, asyncio.Lock()
         writer.write = self.write
 
@@ -175,6 +177,8 @@ class Failover:
                 self._lost, events = range(0), self._count_events()
                 go_back(self._writer, self._before)
                 self.keeps_leases = events == self._count_events()
+            if self.commits not in self.events:
+                self.events[self.commits] = self._count_events()
             changes = connection.total_changes
             try:
                 return await self._write(*args, **options)
@@ -192,8 +196,8 @@ async def answer(ff: Lab, task, run) -> None:
             await ff.backend.signal.deliver(SignalDeliver(waitpoint_token=token))
 
 
-def play(task, lost: range) -> tuple[int, bool, str]:
-    """Return the number of commits, whether the leases have outlasted the failover, and the run's end."""
+def play(task, lost: range) -> tuple[Failover, str]:
+    """Return the failover, and the run's end."""
     done.clear()
     sent.clear()
     found = []
@@ -208,25 +212,29 @@ def play(task, lost: range) -> tuple[int, bool, str]:
             await ff.advance(seconds=5 if failover.keeps_leases else seconds)
             await answer(ff, task, run)
         assert not (await ff.backend.maintenance.fsck()).findings
-        found.extend((failover.commits, failover.keeps_leases, (await run.state()).value))
+        found.extend((failover, (await run.state()).value))
 
     with closing(Lab(app, is_awaited=True)) as ff:
         ff.run_test(scene())
     return tuple(found)
 
 
-def ranges(commits: int) -> list[range]:
-    return [range(*pair) for pair in combinations(range(commits + 1), 2) if pair[1] - pair[0] <= LOST_MAX]
+def ranges(events: dict[int, int]) -> list[range]:
+    found = [
+        range(first, stop) for first, stop in combinations(events, 2) if ALL or events[first] == events[stop]
+    ]
+    assert found
+    return found
 
 
 def check_each_loss(task, *, may_repeat: bool) -> None:
-    commits, _, end = play(task, range(0))
+    undisturbed, end = play(task, range(0))
     whole = Counter(done)
     assert end == ("failed" if task in (undo, called_undo) else "completed")
-    for lost in ranges(commits):
-        _, keeps_leases, found = play(task, lost)
+    for lost in ranges(undisturbed.events):
+        failover, found = play(task, lost)
         assert (found, {*done}) == (end, {*whole}), lost
-        assert Counter(done) == whole or may_repeat or not keeps_leases, lost
+        assert Counter(done) == whole or may_repeat or not failover.keeps_leases, lost
         assert end != "failed" or len(done) in sent, f"the payment is not undone without {lost}"
 
 
