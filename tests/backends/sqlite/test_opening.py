@@ -7,6 +7,7 @@ import gzip
 import json
 import re
 import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -264,3 +265,17 @@ def test_older_versions_understand_every_statement() -> None:
     text = "\n".join(path.read_text(encoding="utf-8") for path in sorted(folder.rglob("*.sql")))
     newer = r"sqlite_schema|->|\b(?:returning|materialized|unixepoch|nulls first|nulls last|drop column)\b"
     assert re.findall(newer, re.sub("--.*", "", text), re.IGNORECASE) == []
+
+
+def test_a_store_in_memory_is_the_one_that_migrations_make() -> None:
+    """It is a copy of an empty store, with its own time and partitions."""
+    target = opening.parse_url("sqlite:///:memory:")
+    for now_ms, partitions in ((5, None), (6, None), (7, PartitionCounts(flow=4))):
+        with (
+            closing(opening.connect_writer(target)) as migrated,
+            closing(opening.open_writer(target, partitions, now_ms)[0]) as copied,
+        ):
+            opening.prepare(migrated, target.url, partitions, now_ms)
+            assert [*copied.iterdump()] == [*migrated.iterdump()]
+            for pragma in ("PRAGMA auto_vacuum", "PRAGMA application_id", "PRAGMA user_version"):
+                assert copied.execute(pragma).fetchall() == migrated.execute(pragma).fetchall()

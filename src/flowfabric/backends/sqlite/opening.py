@@ -15,6 +15,8 @@ import sqlite3
 import sys
 import threading
 import time
+from contextlib import closing
+from functools import lru_cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -403,6 +405,8 @@ def open_writer(
     while True:
         connection = connect_writer(target)
         try:
+            if target.path is None and hasattr(connection, "deserialize"):
+                _copy_empty_store(connection, partitions or PartitionCounts(), now_ms)
             return connection, prepare(connection, target.url, partitions, now_ms)
         except NotAlone:
             connection.close()
@@ -413,6 +417,24 @@ def open_writer(
             raise
         # Others may be waiting for the same, each with the file open: sooner or later one is alone.
         time.sleep(random.random() * 0.1)  # noqa: S311 (jitter, no secret)
+
+
+def _copy_empty_store(connection: sqlite3.Connection, partitions: PartitionCounts, now_ms: int) -> None:
+    """Fill a new database in memory without running the migrations again: each test of a suite opens one."""
+    # Through a second connection, because a deserialized database cannot grow past 1 GiB.
+    with closing(sqlite3.connect(_MEMORY)) as empty:
+        empty.deserialize(_make_empty_store(partitions))
+        empty.backup(connection)
+    for name in ("date_store", "date_ledger"):
+        connection.execute(_SQL[name], {"now_ms": now_ms})
+
+
+@lru_cache(maxsize=4)
+def _make_empty_store(partitions: PartitionCounts) -> bytes:
+    with closing(sqlite3.connect(_MEMORY, isolation_level=None)) as connection:
+        _mark(connection)
+        _migrate(connection, partitions, 0)
+        return connection.serialize()
 
 
 def _still_open(target: Target) -> Misuse:

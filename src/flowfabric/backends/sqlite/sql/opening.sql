@@ -98,6 +98,12 @@ SELECT number, checksum FROM migration;
 -- name: insert_ledger
 INSERT INTO migration (number, name, checksum, applied_at_ms) VALUES (?, ?, ?, ?);
 
+-- name: date_ledger
+UPDATE migration SET applied_at_ms = :now_ms;
+
+-- name: date_store
+UPDATE store SET clock_ms = :now_ms, created_at_ms = :now_ms;
+
 -- name: insert_store
 INSERT INTO store (id, clock_ms, event_id, flow_partitions, budget_partitions, quota_partitions, created_at_ms)
 VALUES (1, ?, 0, ?, ?, ?, ?);
