@@ -10,7 +10,26 @@ from tests.simulator.tasks import BUDGET, RENAMED, Item
 
 
 def runs_for(events: list[Event]) -> list[Event]:
-    return [*_meetings(events), *_meetings_with_operators(events), *_batches_at_failovers(events)]
+    return [
+        *_meetings(events),
+        *_meetings_with_operators(events),
+        *_batches_at_failovers(events),
+        *_writes_at_failovers(events),
+    ]
+
+
+def _writes_at_failovers(events: list[Event]) -> list[Event]:
+    """Return runs that store steps or frames all through a failover, and start again afterwards."""
+    steps = [{"do": "step", "name": f"step{number}", "seconds": 0.25} for number in range(10)]
+    frames = [{"do": "stream", "name": f"stream{number}", "count": 1, "flush": 1} for number in range(10)]
+    speech = [item for pair in zip(frames, steps, strict=True) for item in pair]
+    run, sleep = {"act": "submit", "namespace": "default"}, {"do": "sleep", "name": "sleep", "seconds": 1}
+    times = [each["t"] for each in events if each.get("fault") == "failover"]
+    return [
+        run | {"id": f"writes{at}.{number}", "t": max(0, t - 1), "kind": kind, "plan": [*plan, sleep]}
+        for at, t in enumerate(times)
+        for number, (kind, plan) in enumerate([("simple", steps), ("isolated", steps), ("simple", speech)])
+    ]
 
 
 def _batches_at_failovers(events: list[Event]) -> list[Event]:

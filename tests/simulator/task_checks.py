@@ -17,6 +17,7 @@ from flowfabric.contract.step import name_inside
 from flowfabric.contract.transient import TRANSIENT
 from flowfabric.payloads.settings import KEYS
 from flowfabric.worker.attempts import STOPPED
+from flowfabric.worker.leases import loss_reason
 from tests.simulator import sagas, scripted
 from tests.simulator.clients import BY_OPERATOR
 from tests.simulator.history import History
@@ -342,7 +343,7 @@ def check_errors(outcome: Outcome, history: History) -> None:
         for error in _leaves(note.error):
             is_own = isinstance(error, ConnectionError | PermanentError)
             is_of_step = isinstance(error, StepFailed) and error.kind in STEP_ERRORS
-            is_over = _is_answer(error) or "this attempt has ended" in str(error)
+            is_over = loss_reason(error) is not None or "this attempt has ended" in str(error)
             is_away = isinstance(error, TRANSIENT) or getattr(error, "kind", "") in TRANSIENT_NAMES
             is_over = is_over or (is_away and _is_dropped(history, note))
             if not (is_own or is_of_step or is_over):
