@@ -15,7 +15,17 @@ def runs_for(events: list[Event]) -> list[Event]:
         *_meetings_with_operators(events),
         *_batches_at_failovers(events),
         *_writes_at_failovers(events),
+        *_partly_undone_call(events),
     ]
+
+
+def _partly_undone_call(events: list[Event]) -> list[Event]:
+    """Return a saga that is rerun after its called task has released one of two bookings, in every 16th scenario."""
+    plan = [{"do": "book", "name": f"half.{each}", "seconds": 0, "refusals": each} for each in (0, 1)]
+    call = {"do": "call", "name": "half", "kind": "saga", "plans": [plan]}
+    saga = {"id": "half", "plan": [call, {"do": "sleep", "name": "last", "refusals": 2}], "mail": []}
+    moves = [[3, "cancel"], [4, "rerun"]]
+    return [saga | {"act": "submit_saga", "namespace": "default", "moves": moves}] * (len(events) % 16 == 0)
 
 
 def _writes_at_failovers(events: list[Event]) -> list[Event]:
@@ -37,9 +47,9 @@ def _batches_at_failovers(events: list[Event]) -> list[Event]:
     workflow = {"act": "submit_workflow", "namespace": "default", "kind": "simple", "plan": [], "join": "all"}
     times = [each["t"] for each in events if each.get("fault") == "failover"]
     found = [
-        workflow | {"id": f"batches{at}.{number}", "t": t, "plans": [[]] * 6}
+        workflow | {"id": f"batches{at}.{number}", "t": t, "plans": [[]] * 10}
         for at, t in enumerate(times)
-        for number in range(2)
+        for number in range(3)
     ]
     return [*found, {"act": "set_up", "small": "parts"}] if found else []
 
