@@ -35,9 +35,11 @@ def parse() -> argparse.Namespace:
     add("--store", choices=real_stores.STORES, help="start such a server, and simulate in real time")
     add(
         "--fault",
+        nargs="+",
+        default=[],
         choices=faults.FAULTS,
         metavar="NAME",
-        help="add this fault to each scenario, several times",
+        help="add these faults to each scenario, several times",
     )
     add("--history", type=Path, help="write the history of the last simulation to this file")
     add("--snapshots", metavar="FOLDER", help="save the store there at several times, as MILLISECONDS.db")
@@ -91,7 +93,7 @@ def _cases(options: argparse.Namespace) -> Iterator[tuple[str, Case]]:
         yield path.name, msgspec.json.decode(path.read_bytes(), type=Case)
     count = 0 if options.files else None if options.hours else options.seeds
     for seed in map(str, itertools.islice(itertools.count(options.seed), count)):
-        added = scenarios.repeat_fault(seed, options.fault) if options.fault else []
+        added = [event for name in options.fault for event in scenarios.repeat_fault(seed, name)]
         yield f"seed {seed}", Case(seed, [*scenarios.draw(seed), *added])
 
 
