@@ -13,7 +13,7 @@ from tests.simulator.history import History
 UNCHANGED = ("unavailable", "resource_exhausted", "execution_not_found", "flow_not_found")
 """Answers that deny any change. Others may follow the recording of something overdue."""
 
-_WRITTEN: ContextVar[set[str] | None] = ContextVar("written", default=None)
+_WRITTEN: ContextVar[dict[str, Any] | None] = ContextVar("written", default=None)
 
 
 class WatchedLedger:
@@ -25,7 +25,7 @@ class WatchedLedger:
     async def settle(self, asked: Any) -> Any:
         decision = await self._ledger.settle(asked)
         if decision.record is not None and (written := _WRITTEN.get()) is not None:
-            written.add(asked.execution_id)
+            written[asked.execution_id] = decision.record
         return decision
 
 
@@ -33,11 +33,11 @@ class WatchedLedger:
 def watching(name: str, command: Any) -> Iterator[None]:
     """Check the call that is carried out inside."""
     run = getattr(command, "execution_id", None) or getattr(command, "flow_id", None)
-    token = _WRITTEN.set(written := set())
+    token = _WRITTEN.set(written := {})
     try:
         yield
     except FlowFabricError as error:
-        if run in written and error.code in UNCHANGED and not _has_succeeded(name, command):
+        if run in written and error.code in UNCHANGED and not _has_only_settled(name, command, written[run]):
             History.current.violate("a call denies its change", f"{name}: {error}", run)
         # Clients ignore refusals, so the scenario would silently lack these runs.
         if name.endswith(".create") and error.code == "invalid_input":
@@ -47,6 +47,8 @@ def watching(name: str, command: Any) -> Iterator[None]:
         _WRITTEN.reset(token)
 
 
-def _has_succeeded(name: str, command: Any) -> bool:
-    """Whether another copy of a request has made the change. This one may then settle the run, and find it removed."""
+def _has_only_settled(name: str, command: Any, record: Any) -> bool:
+    """Whether a cancel or another copy of the request has ended the run. This one may settle it, and find it removed."""
+    if name == "execution.complete" and record.state.terminal_outcome.value == "cancelled":
+        return True
     return any(call.is_ok and call.command is command for call in History.current.called(name))

@@ -48,7 +48,7 @@ def _batches_at_failovers(events: list[Event]) -> list[Event]:
     times = [each["t"] for each in events if each.get("fault") == "failover"]
     found = [
         workflow | {"id": f"batches{at}.{number}", "t": t, "plans": [[]] * 10}
-        for at, t in enumerate(times)
+        for at, t in enumerate(times[:4])  # the retries of many more would look like a busy loop
         for number in range(3)
     ]
     return [*found, {"act": "set_up", "small": "parts"}] if found else []

@@ -105,9 +105,8 @@ def simulate(case: Case, history_file: Path | None = None) -> Report:
     loop = (RealTimeLoop if case.url else Loop)(case.seed)
     simulation = Simulation(case)
     history = simulation.history
-    logging.basicConfig(
-        level=logging.INFO if history_file else logging.WARNING, handlers=[history], force=True
-    )
+    # Also without a history's file: a line reads the clock, and a stuttering machine may stall at that.
+    logging.basicConfig(level=logging.INFO, handlers=[history], force=True)
     signal.signal(signal.SIGVTALRM, _interrupt)
     signal.setitimer(signal.ITIMER_VIRTUAL, CPU_MAX_S, 1)
     try:
