@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container, Iterable
 from typing import Literal
 
 import msgspec
@@ -9,8 +10,10 @@ from msgspec.structs import replace
 
 from flowfabric.contract import limits
 from flowfabric.contract.errors import InstanceReassigned, Refused, WorkerNotRegistered
+from flowfabric.contract.ids import Kind
 from flowfabric.contract.worker import (
     WorkerExpired,
+    WorkerInfo,
     WorkerRecord,
     WorkerRefreshed,
     WorkerRegister,
@@ -81,3 +84,13 @@ def expire(existing: WorkerRecord | None, now_ms: int) -> WorkerDecision:
     return WorkerDecision(
         record=replace(existing, lapsed_at_ms=existing.expires_at_ms), reply=WorkerExpired(status="lapsed")
     )
+
+
+def tasks_led_by(instance: str, workers: Iterable[WorkerInfo], retired: Container[str | None]) -> set[Kind]:
+    """Return the tasks whose options an instance sets: it is their latest live worker. Retired versions count as older."""
+    in_order = sorted(
+        (each for each in workers if each.alive),
+        key=lambda each: (each.version not in retired, each.registered_at_ms, each.worker_instance),
+    )
+    leaders = {kind: each.worker_instance for each in in_order for kind in each.kinds}
+    return {kind for kind, leader in leaders.items() if leader == instance}

@@ -19,6 +19,8 @@ from flowfabric.worker.task import AnyTask
 
 SCHEMAS_BYTES_MAX = limits.BODY_SIGNAL_MAX // 2
 """Of one worker: earlier servers take a registration of 256 KiB. Schemas that do not fit are left out."""
+SCHEDULE_KEYWORD = "x-schedule"
+"""The schedule as the code has it. An operator's change of the schedule itself does not show here."""
 
 
 def describe(tasks: Sequence[AnyTask]) -> tuple[TaskDescription, ...]:
@@ -30,6 +32,9 @@ def describe(tasks: Sequence[AnyTask]) -> tuple[TaskDescription, ...]:
         text = " ".join(about.split()).encode("utf-8", "replace")[: limits.TASK_ABOUT_BYTES_MAX]
         signature = task.signature
         takes = input_schema(signature.annotations, signature.defaults, takes_more=signature.takes_more)
+        if task.schedule is not None:
+            names = ("expression", "timezone", "overlap", "catch_up")
+            takes[SCHEDULE_KEYWORD] = {name: getattr(task.schedule, name) for name in names}
         schema = msgspec.json.encode(takes | ({SHOW_KEYWORD: task.show} if task.show else {}))
         if len(schema) > min(left, limits.TASK_SCHEMA_BYTES_MAX):
             schema = b""

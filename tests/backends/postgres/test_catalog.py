@@ -175,10 +175,10 @@ async def test_a_copy_is_read_again_when_it_is_told_so(place: str) -> None:
             )
         )
         await catalog.ensure()
-        assert catalog.defaults("default", "k") is None
+        assert catalog.find_task("default", "k") is None
         catalog.invalidate()
         await catalog.ensure()
-        assert catalog.defaults("default", "k") == KindDefaults(kind=Kind("k"), priority=5)
+        assert catalog.find_task("default", "k").defaults == KindDefaults(kind=Kind("k"), priority=5)
 
 
 async def test_announcements_reach_a_process_that_listens(place: str) -> None:

@@ -15,7 +15,8 @@ from flowfabric.contract.errors import (
     Refused,
 )
 from flowfabric.contract.policies import KindDefaults
-from flowfabric.contract.worker import WorkerRegistered
+from flowfabric.contract.worker import DRAINING, WorkerRegistered, task_info
+from flowfabric.worker import App, Worker
 from tests.conformance.world import World, lost, policy, requiring, won
 
 KNOWN: dict[str, Any] = {"worker_id": "w", "worker_instance": "w-1", "lanes": ("default",)}
@@ -184,3 +185,28 @@ async def test_guards_answer_in_their_order(
     """When two guards fail, the earlier one in the declared order is the answer."""
     await register(world)
     await world.refused(refusal, register(world, **fields))
+
+
+@pytest.mark.parametrize("draining", [{"draining": True}, {"capabilities": (DRAINING,)}])
+async def test_a_draining_worker_publishes_nothing(world: World, draining: dict[str, Any]) -> None:
+    """Workers of earlier releases send their defaults with each registration."""
+    await register(world, worker_instance="w-2", defaults=(KindDefaults(kind="k", priority=2),))
+    await register(world, defaults=(KindDefaults(kind="k", priority=1),), **draining)
+    assert (await world.execution.create(kind="k")).priority == 2
+
+
+async def test_tasks_are_read_as_they_were_published(world: World) -> None:
+    """Otherwise a worker would publish them again and again."""
+    app = App("shop")
+
+    def work(tenant: str = "ä", share: float = 1.0) -> None:
+        """Do it."""
+
+    app.task(work, name="plain")
+    app.task(work, retries=3, backoff="1.5s", timeout="1m", keep="2d", stream="durable", requires=["b", "a"])
+    app.task(work, name="limited", rate="5/s", per="tenant", budget=["b", "a"], estimate={"y": 1, "x": 2})
+    app.task(work, name="timed", schedule="@daily", formerly="former", queue="side", priority=0)
+    own = Worker(world.backend, app).registration
+    await register(world, defaults=own.defaults, tasks=own.tasks)
+    for each in own.published:
+        assert await world.worker.read_task(kind=each.kind) == task_info(each)

@@ -102,10 +102,10 @@ class Catalog:
         """Return a published task with its stored form, or None. `ensure` first."""
         return self._published.get((namespace, kind))
 
-    def defaults(self, namespace: str, kind: str) -> KindDefaults | None:
-        """Return the published defaults of a task, or None. `ensure` first."""
-        known = self._published.get((namespace, kind))
-        return known.defaults if known is not None else None
+    async def read_task(self, namespace: str, kind: str) -> KindDefaults | None:
+        """Read one task from the store, past the copy."""
+        rows = await self._store.calls.rows(self._sql["task"], namespace, kind)
+        return published_of(rows[0]["defaults"]).defaults if rows else None
 
     # Learning -----------------------------------------------------------------------------------------------------
 

@@ -105,8 +105,7 @@ class PostgresWorkers:
     async def read_task(self, command: TaskRead) -> TaskInfo:
         """Read a published task."""
         command.check()
-        await self._catalog.refresh()
-        return task_info(self._catalog.defaults(command.namespace, command.kind))
+        return task_info(await self._catalog.read_task(command.namespace, command.kind))
 
     async def _expire_leases(self, command: WorkerMarkDead) -> int:
         """Expire the instance's leases, a bounded part at a time."""
