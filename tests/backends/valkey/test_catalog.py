@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -15,7 +17,7 @@ from flowfabric.backends.valkey.lane import ValkeyLanes
 from flowfabric.backends.valkey.store import Store
 from flowfabric.contract import limits
 from flowfabric.contract.creating import route_of
-from flowfabric.contract.errors import RouteLimitExceeded
+from flowfabric.contract.errors import RouteLimitExceeded, Unavailable
 from flowfabric.contract.execution import ExecutionDefinition
 from flowfabric.contract.ids import ExecutionId, Kind, Lane, Namespace, WorkerId, WorkerInstance
 from flowfabric.contract.lane import LaneInfo, LaneSetState
@@ -256,3 +258,36 @@ async def test_defaults_are_told_when_they_change(single: Server, opens: Opens, 
         assert int(single.call("HGET", keys.META, "catalog")) == version
         found = store.catalog.defaults("default", "k")
         assert found is not None and found.priority == priority
+
+
+@pytest.mark.parametrize("is_away", [False, True])
+@pytest.mark.parametrize("changes", [0, 3, 4])
+async def test_lost_pauses_and_defaults_are_forgotten(
+    single: Server, opens: Opens, monkeypatch: pytest.MonkeyPatch, changes: int, is_away: bool
+) -> None:
+    """So they are after fewer, as many or more changes than were lost, and if the first reading fails."""
+    store = await opens(single.url)
+    await store.catalog.register(definition("a"))
+    before = {key: single.call("DUMP", key) for key in (keys.META, keys.LANES)}
+    for lane in "ab":
+        await lanes_of(store).set_state(LaneSetState(lane=lane, state=LaneState.PAUSED))
+    lost = KindDefaults(kind="k", priority=7)
+    await workers_of(store).register(
+        WorkerRegister(worker_id="w", worker_instance="i", lanes=("a",), defaults=(lost,))
+    )
+    catalog = await fresh(store)
+    await store.close()
+    for key, stored in before.items():
+        single.call("RESTORE", key, 0, stored, "REPLACE")
+    single.call("DEL", keys.DEFAULTS)
+    store = await opens(single.url)
+    catalog._calls = store.calls
+    for number in range(changes):
+        await store.catalog.register(definition("c", f"k{number}"))
+    with monkeypatch.context() as patch, suppress(Unavailable):
+        if is_away:
+            patch.setattr(catalog, "_read_hashes", AsyncMock(side_effect=Unavailable))
+        await catalog.load()
+    await catalog.catch_up()
+    assert described(catalog) == described(await fresh(store))
+    assert catalog.fitting(claim("a")) and catalog.defaults("default", "k") is None

@@ -229,3 +229,18 @@ async def test_a_store_that_goes_away_leaves_the_outcome_unknown(opens: Opens) -
             await lanes.set_state(LaneSetState(lane=LANE, state=LaneState.PAUSED))
         server.call("ACL", "SETUSER", "default", "~*")
         await lanes.set_state(LaneSetState(lane=LANE, state=LaneState.PAUSED))
+
+
+async def test_copies_are_compared_after_a_failover(single: Server, opens: Opens) -> None:
+    """Also if another process has compared them a moment before."""
+    store = await opens(single.url)
+    lanes = lanes_of(store)
+    await set_state(store, LaneState.PAUSED)
+    await lanes.look()
+    whole = await copies(store)
+    single.call("DEL", store.partitions.all[3].lanes)
+    await lanes.look()
+    assert await copies(store) != whole
+    lanes.note_failover()
+    await lanes.look()
+    assert await copies(store) == whole

@@ -84,6 +84,8 @@ class Catalog:
         self._listeners: Final[dict[int, Callable[[], None]]] = {}
         self._listeners_made = 0
         self._reading = asyncio.Lock()
+        self._loads_due = 0
+        """Calls of `load` without a whole reading since. After a failover, an equal version proves nothing."""
 
     # Looking up ---------------------------------------------------------------------------------------------------
 
@@ -167,7 +169,8 @@ class Catalog:
     # Learning -----------------------------------------------------------------------------------------------------
 
     async def load(self) -> None:
-        """Read everything."""
+        """Read everything. If that fails, the next `catch_up` does."""
+        self._loads_due += 1
         async with self._reading:
             await self._read()
 
@@ -179,10 +182,10 @@ class Catalog:
         """
         known = self._version if since is None else since
         stored = await self._stored_version()
-        if stored == self._version:
+        if stored == self._version and not self._loads_due:
             return stored != known
         async with self._reading:
-            if stored == self._version:
+            if stored == self._version and not self._loads_due:
                 return True
             await self._read()
         return True
@@ -274,6 +277,7 @@ class Catalog:
         Routes are never removed: one that was known before and is not there was lost with a server's latest writes.
         """
         known, before = self._version, tuple(self._routes.values())
+        former_lanes, former_defaults, loads = {**self._lanes}, {**self._defaults}, self._loads_due
         version = await self._stored_version()
         lanes, defaults = await self._read_hashes((keys.LANES, keys.DEFAULTS))
         names = [name.decode() for name in lanes]
@@ -288,8 +292,17 @@ class Catalog:
         missing = self._forget(rids) if is_behind else [route for route in before if route.rid not in rids]
         self._version = version if is_behind else max(version, self._version)
         self._ahead.difference_update([number for number in self._ahead if number <= self._version])
-        for name, stored in lanes.items():
-            self.learn_lane(name.decode(), unpack(stored, StoredLane))
+        read = {name.decode(): unpack(stored, StoredLane) for name, stored in lanes.items()}
+        # An entry from before the reading can only be ahead of it if the store has lost it.
+        for name, lane in former_lanes.items():
+            if self._lanes.get(name) is lane and (name not in read or read[name].version < lane.version):
+                del self._lanes[name]
+                self._announce()
+        for key, entry in former_defaults.items():
+            if self._defaults.get(key) is entry:
+                del self._defaults[key]
+        for name, lane in read.items():
+            self.learn_lane(name, lane)
         for route in routes:
             self._learn_route(route)
         for field, text in defaults.items():
@@ -298,6 +311,7 @@ class Catalog:
         self._count(version)
         for route in missing:
             await self._register(route)
+        self._loads_due -= loads
 
     def _forget(self, rids: set[str]) -> list[Route]:
         """Drop everything, because a failover lost the store's latest writes; return the routes that it lost.

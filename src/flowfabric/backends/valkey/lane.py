@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 from flowfabric.backends import reply
@@ -43,6 +44,7 @@ class ValkeyLanes:
         self._partitions = partitions
         self._catalog = catalog
         self._resumed = resumed
+        self._failovers = 0
 
     async def list(self, command: LaneList) -> LanePage:
         """List lanes by name. The cursor is the name of the last lane on the page."""
@@ -89,18 +91,25 @@ class ValkeyLanes:
         if self._catalog.has_lanes_to_copy():
             await self.repair()
 
+    def note_failover(self) -> None:
+        """Have the next `look` compare all copies."""
+        self._failovers += 1
+
+    async def look(self) -> None:
+        """Repair; thoroughly after a failover, and every so often in one process for all."""
+        failovers = self._failovers
+        (won,) = await self._calls.read(
+            None, [("SET", keys.LANES_COMPARED, "1", "NX", "PX", COMPARE_EVERY_MS)]
+        )
+        await self.repair(thoroughly=won is not None or failovers > 0)
+        self._failovers -= failovers
+
     async def keep_repaired(self) -> None:
-        """Repair now and then, and every so often, in one process for all, thoroughly; for ever."""
+        """Look now and then, for ever."""
         while True:
             await asyncio.sleep(limits.SAFETY_SWEEP_MS / 1_000 * random.uniform(0.9, 1.1))  # noqa: S311
-            try:
-                (won,) = await self._calls.read(
-                    None, [("SET", keys.LANES_COMPARED, "1", "NX", "PX", COMPARE_EVERY_MS)]
-                )
-                await self.repair(thoroughly=won is not None)
-            except Unavailable:
-                # A partition cannot be reached: the next round goes on.
-                continue
+            with suppress(Unavailable):  # the next round goes on
+                await self.look()
 
     async def _decide(
         self, lane: str, state: LaneState, version: int | None = None

@@ -98,12 +98,12 @@ class Store:
         if message:
             self.catalog.hear(message)
         else:
-            # The connection was lost, and messages with it.
-            self.spawn(self._catch_up())
+            # The connection was lost, and messages with it. The server may be another one.
+            self.spawn(self._read_catalog())
 
-    async def _catch_up(self) -> None:
+    async def _read_catalog(self) -> None:
         try:
-            await self.catalog.catch_up()
+            await self.catalog.load()
         except Unavailable:
             # Still not reachable: the catalog looks again every few seconds.
             return
