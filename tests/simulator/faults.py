@@ -273,6 +273,19 @@ async def _lose_commits(store: Store, chance: random.Random) -> None:
         store.fail_over(snapshot)
 
 
+async def lose_admission(store: Store) -> None:
+    """Fail over to the moment just after the next lease of a run with a budget."""
+    for _ in range(200):
+        await store.wait_for_commits(1)
+        if store.connection.execute(
+            "SELECT 1 FROM execution WHERE kind = 'paid' AND public_state = 'active'"
+        ).fetchone():
+            with History.current.during("failover"):
+                snapshot = store.snapshot()
+                await pause(0.02)
+                return store.fail_over(snapshot)
+
+
 async def ambush(cluster: Cluster, chance: random.Random, seconds: float) -> None:
     """Strike processes just as a task notes something, or a request or timer is served. Rare moments come first."""
     history, own, seen, strikes = History.current, PROCESS.get(), Counter[str](), []
@@ -331,6 +344,8 @@ async def cause(cluster: Cluster, event: dict[str, Any]) -> None:
         return await ambush(cluster, random.Random(event["x"]), event["seconds"])
     if name == "stutter":
         return await stutter(cluster, random.Random(event["x"]), event["seconds"] * (not cluster.url))
+    if name == "lose_admission":
+        return None if cluster.url else await lose_admission(cluster.store)
     await pause(event["t"])
     chance = random.Random(event["x"])
     if not (cluster.url and FAULTS[name] in ON_SIMULATED_STORE):

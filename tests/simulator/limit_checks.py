@@ -153,9 +153,13 @@ def check_churn(outcome: Outcome, history: History) -> None:
 
 
 def check_budgets(outcome: Outcome, history: History) -> None:
-    """A budget counts each report once, and no run begins without room for its estimate."""
-    if history.requested("budget.reset", "budget.delete") or not outcome.has_all_writes:
+    """A budget counts each report once, and no run begins without room for its estimate.
+
+    A failover may lose the reports that began before its end.
+    """
+    if history.requested("budget.reset", "budget.delete"):
         return
+    kept_from = max((each.ended for each in history.faults if each.name == "failover"), default=-1.0)
     for namespace, budget in outcome.budgets:
         if budget.per or budget.reset_interval_ms:
             continue
@@ -163,7 +167,7 @@ def check_budgets(outcome: Outcome, history: History) -> None:
         def reports(event: str, namespace: str = namespace) -> list[Any]:
             return [note for note in history.notes[event] if note.namespace == namespace]
 
-        spent = [note for note in reports("spent") if _is_paid(outcome, note)]
+        spent = [note for note in reports("spent") if _is_paid(outcome, note) and note.began > kept_from]
         least = sum(note.tokens for note in spent)
         most = sum(note.tokens for note in reports("spending") if _may_be_paid(outcome, history, note.run))
         if not least <= budget.used.get("tokens", 0) <= most:
@@ -172,7 +176,7 @@ def check_budgets(outcome: Outcome, history: History) -> None:
             if sum(each.used.get("tokens", 0) for each in spenders) != budget.used.get("tokens", 0):
                 history.violate(f"the usage by {by} has another sum than its budget", (spenders, budget.used))
         changes = [(at, command) for at, name, command in history.requests if name == "budget.change"]
-        for note in reports("start") if outcome.is_clock_steady else ():
+        for note in reports("start") if outcome.is_exact else ():
             if (
                 note.kind in tasks.PAID
                 and note.start == 1

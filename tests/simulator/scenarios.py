@@ -149,7 +149,15 @@ def _draw(seed: str) -> list[Event]:
         *_ambush(seed),
         *_stutter(seed),
         *_brief_retention(seed),
+        *_lost_admission(seed),
     ]
+
+
+def _lost_admission(seed: str) -> list[Event]:
+    plan = [{"do": "spend", "name": "spend", "tokens": 1, "seconds": 1}]
+    run = {"act": "submit", "id": "unadmitted", "namespace": "default", "kind": "paid", "t": 0, "plan": plan}
+    fault = {"act": "fault", "fault": "lose_admission", "t": 0}
+    return [run, fault] * (random.Random(f"{seed}/admission").random() < 0.04)
 
 
 def _brief_retention(seed: str) -> list[Event]:

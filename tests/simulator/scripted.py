@@ -186,7 +186,7 @@ class Moves:
         if self.task.lease.policy.budget_ids and isinstance(
             await persist(partial(budgets.reserve, reserve)), UsageApplied
         ):
-            about = {"namespace": "default", "kind": KIND, "name": move["name"], **tokens}
+            about = {"namespace": "default", "kind": KIND, "name": move["name"], "began": now(), **tokens}
             self.note("spending", **about)
             if await persist(
                 partial(budgets.spend, BudgetSpend(**self.own, usage=tokens, report_id=move["name"]))

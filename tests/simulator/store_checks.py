@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import Counter
+from contextlib import suppress
 from typing import Any
 
 from flowfabric.contract import limits
 from flowfabric.contract.budget import BudgetList
+from flowfabric.contract.errors import QuotaNotFound, TaskNotFound
 from flowfabric.contract.execution import (
     ExecutionCount,
     ExecutionHistory,
@@ -16,18 +18,22 @@ from flowfabric.contract.execution import (
     ExecutionReadResult,
 )
 from flowfabric.contract.flow import FlowList
-from flowfabric.contract.quota import QuotaList
+from flowfabric.contract.quota import QuotaById, QuotaList
 from flowfabric.contract.relations import FLOW_LANE
 from flowfabric.contract.signal import SignalList
 from flowfabric.contract.states import TERMINAL_STATES
 from flowfabric.contract.step import StepList
 from flowfabric.contract.stream import StreamTail
+from flowfabric.contract.versions import VersionList
+from flowfabric.contract.worker import TaskRead, WorkerList
 from flowfabric.payloads.storage import folder_of
 from flowfabric.payloads.sweeping import TOKEN_FOLDER, sweep
+from tests.simulator import tasks
 from tests.simulator.history import History
 from tests.simulator.loop import pause
 from tests.simulator.outcome import list_runs
 
+OPTIONS_WITHIN_S = 90
 SLOTS_FREE_WITHIN_S = 60
 """A task that was told to stop keeps its slot until it has, or until its lease has run out."""
 
@@ -40,6 +46,7 @@ def is_unwritten(info: Any) -> bool:
 async def check_store(cluster: Any, history: History) -> None:
     if not history.violations:
         await _check_limits_are_free(cluster, history)
+        await _check_options(cluster, history)
     await _check_lists(cluster.backend, history)
     await _check_overviews(cluster.backend, history)
     await _fsck(cluster.backend, history)
@@ -58,6 +65,44 @@ async def _check_limits_are_free(cluster: Any, history: History) -> None:
             return
         await pause(3)
     history.violate("a slot or a reservation stays taken", taken)
+
+
+async def _check_options(cluster: Any, history: History) -> None:
+    """A task has the options of its latest live worker, in the end. Its limit follows them."""
+    backend, found = cluster.backend, None
+    is_by_hand = any(
+        each.quota_id == "kind:capped" for each in history.requested("quota.change", "quota.delete")
+    )
+    for _ in range(OPTIONS_WITHIN_S // 5):
+        retired = {
+            each.version
+            for each in (await backend.worker.list_versions(VersionList())).versions
+            if each.retired
+        }
+        workers = [
+            each
+            for each in (await backend.worker.list(WorkerList())).workers
+            if each.alive and "capped" in each.kinds
+        ]
+        latest = max(
+            workers,
+            key=lambda w: (w.version not in retired, w.registered_at_ms, w.worker_instance),
+            default=None,
+        )
+        if latest is not None:
+            wanted = (
+                tasks.app(2 if tasks.RENAMED["moved"] in latest.kinds else 1).tasks["capped"].defaults.policy
+            )
+            with suppress(TaskNotFound, QuotaNotFound):
+                found = (await backend.worker.read_task(TaskRead(kind="capped"))).policy
+                if found == wanted and (
+                    is_by_hand
+                    or (await backend.quota.describe(QuotaById(quota_id="kind:capped"))).max_running
+                    == wanted.quota.max_running
+                ):
+                    return
+        await pause(5)
+    history.violate("a task keeps the options of other code", found)
 
 
 async def _check_lists(backend: Any, history: History) -> None:

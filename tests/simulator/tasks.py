@@ -491,12 +491,13 @@ class Interpreter(Cooperating):
         async def buy() -> str:
             await pause(item["seconds"])
             self.note("spending", tokens=tokens)
+            began = now()
             try:
                 await _result((ctx.report_usage if self.is_plain else ctx.usage.report)(tokens=tokens))
             except Paused:
                 History.current.violate("a pause cuts off a paid step", item, ctx.execution_id)
                 raise
-            self.note("spent", tokens=tokens, name=item["name"])
+            self.note("spent", tokens=tokens, began=began, name=item["name"])
             return item["name"]
 
         if self.is_plain:

@@ -152,6 +152,34 @@ def admit(book: Book, run: Admit) -> Denial | None:
         if line and all(each.on_hard_limit == "wait" for each in held):
             return Denial(held, limit_lines.delay_until_ms(book, line, held[0]), line)
         return Denial(held)
+    _enter(book, run, found, estimate)
+    return None
+
+
+def is_admitted(holder: Holder | None, lease_epoch: int | None) -> bool:
+    """Say whether an entry has the shares of this lease."""
+    return holder is not None and holder.lease_epoch == lease_epoch and bool(holder.shares)
+
+
+def readmit(book: Book, run: Admit, seen: Holder | None, leased_at_ms: int) -> bool:
+    """Count a running task whose admission is lost, with room or without; return whether any limit counts it.
+
+    Its lease was live after its entry was `seen`, so that entry is stale. Limits that are newer than the lease skip it.
+    """
+    found = {
+        for_value(need, limit, run.payload).standing: limit
+        for need in run.needs
+        if (limit := book.limit(need.limit)) is not None and limit.created_at_ms < leased_at_ms
+    }
+    if found and book.holder(run.execution_id) == seen:
+        release(book, Release(run.execution_id))
+        _enter(book, run, found, run.estimate)
+        for key, limit in found.items():
+            book.define(key.partition("~")[0], limit)  # notes how far it may be exceeded now
+    return bool(found)
+
+
+def _enter(book: Book, run: Admit, found: Mapping[str, Limit], estimate: Amounts) -> None:
     shares: dict[str, Share] = {}
     for key, limit in found.items():
         after = rules.enter(limit, book.standing(key), estimate, book.now_ms, is_new=run.is_new)
@@ -162,7 +190,6 @@ def admit(book: Book, run: Admit) -> Denial | None:
             limit_lines.remove_head(book, key, run.line, run.execution_id)
         shares[key] = _share(limit, after, estimate)
     _hold(book, run, shares)
-    return None
 
 
 def _take_over_calls(book: Book, run: Admit, estimate: Amounts) -> None:

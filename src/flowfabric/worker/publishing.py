@@ -1,8 +1,8 @@
 """The store keeps one set of options for each task. They follow the task's latest live worker.
 
 A worker publishes at its start. Later it compares a few of its tasks at a time, because their publisher may be gone, as
-after a rollback, or the store may have lost them. No other registration carries options: that of a draining worker would
-take back a deploy.
+after a rollback, or the store may have lost them. No other registration carries options: that of a draining worker
+would take back a deploy.
 """
 
 from __future__ import annotations

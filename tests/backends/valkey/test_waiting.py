@@ -6,6 +6,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -19,6 +20,7 @@ from flowfabric.contract.lane import LaneSetState
 from flowfabric.contract.lease import Lease, LeaseHistory
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.policies import ExecutionPolicy, TimeoutPolicy
+from flowfabric.contract.quota import QuotaCreate
 from flowfabric.contract.states import LaneState, PublicState
 from flowfabric.engine.timers import run_due
 from tests.backends.valkey.wire.servers import Server
@@ -453,3 +455,20 @@ async def test_nobody_waits_beside_the_line(single: Server, pair: list[ValkeyBac
         await until(lambda: in_line(single) == 1)
         execution_id = await create(one)
         assert [lease.execution_id for lease in await served(task)] == [execution_id]
+
+
+async def test_the_renewal_of_a_late_lease_does_not_admit_it(
+    pair: list[ValkeyBackend], clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only a holder's renewal shows that a task runs."""
+    one, other = pair
+    monkeypatch.setattr(claim_anywhere, "LATE_MS", -1e15)
+    monkeypatch.setattr("flowfabric.backends.composed.lease.check_renewed", check_renewed := AsyncMock())
+    await one.quota.create(QuotaCreate(quota_id="namespace", max_running=1))
+    await create(one)
+    await complete(other, *await claim(other))
+    task = waiting(other)
+    await asleep(other, count=1)
+    await create(one)
+    await served(task)
+    check_renewed.assert_not_called()

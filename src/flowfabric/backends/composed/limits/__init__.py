@@ -7,4 +7,5 @@
 5. The end of a lease goes through `admissions.py`, which queues its release for the book's next decision.
 
 `implied.py` knows the limits that runs do not name. `operations.py` has the operations `quota.*` and `budget.*`.
+`readmitting.py` counts running tasks again after a failover.
 """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from flowfabric.backends.composed.engine import Engine
 from flowfabric.backends.composed.limits.book import AT_ONCE
 from flowfabric.backends.composed.limits.denials import count_breach
+from flowfabric.backends.composed.limits.readmitting import readmit
 from flowfabric.contract import gates, limits
 from flowfabric.contract.budget import (
     BudgetById,
@@ -25,11 +26,18 @@ from flowfabric.contract.budget import (
     UsageApplied,
 )
 from flowfabric.contract.documents import DocumentKind, Wanted
-from flowfabric.contract.errors import BudgetNotFound, ExecutionNotFound, FlowFabricError, QuotaNotFound
+from flowfabric.contract.errors import (
+    BudgetNotFound,
+    ExecutionNotFound,
+    FlowFabricError,
+    QuotaNotFound,
+    Unavailable,
+)
 from flowfabric.contract.execution import ExecutionDefinition, ExecutionProgress, Loaded
 from flowfabric.contract.limit import (
     INDEX_KEY,
     OTHER_BUDGETS,
+    Holder,
     LimitConcept,
     PassedOn,
     book_of,
@@ -47,7 +55,7 @@ from flowfabric.contract.quota import (
 from flowfabric.contract.states import LeaseEventName
 from flowfabric.contract.transient import after_change
 from flowfabric.rules import defining, fencing, spending, transitions
-from flowfabric.rules.admission import resumable
+from flowfabric.rules.admission import is_admitted, resumable
 from flowfabric.rules.decision import Decision
 from flowfabric.rules.execution import hurry
 from flowfabric.rules.lease_holder import accept
@@ -57,6 +65,7 @@ from flowfabric.rules.limit_book import Book, holder_key, wants_of_need
 Operate = Callable[[Any, Any], Awaitable[Any]]
 """An operation: it takes the engine and the command."""
 
+READMISSIONS_MAX: Final = 4
 _EVERYTHING: Final[tuple[Wanted, ...]] = (
     (DocumentKind.LIMIT, None),
     (DocumentKind.STANDING, None),
@@ -173,6 +182,29 @@ async def _check_lease(
     return book_of(definition.namespace), [key_of("budget", name) for name in had.budget_ids]
 
 
+async def _decide_admitted(
+    decided: Engine,
+    book_name: str,
+    command: BudgetSpend | BudgetReserve | QuotaBackOff,
+    rule: Callable[[Book], Any],
+    wants: Iterable[Wanted],
+) -> Any:
+    """Decide about the shares of the caller's lease, and never about those of a later one. None: it has no limits."""
+    fence, shared = command.fence, decided.admissions.of_book(book_name).book
+    assert fence is not None, "the lease was checked"
+    wanted = (holder_key(command.execution_id), *wants)
+
+    def if_admitted(book: Book) -> tuple[Any, Holder | None]:
+        holder = book.holder(command.execution_id)
+        return rule(book) if is_admitted(holder, fence.lease_epoch) else None, holder
+
+    for _ in range(READMISSIONS_MAX):
+        outcome, holder = await shared.decide(if_admitted, wanted)
+        if outcome is not None or not await readmit(decided, command.execution_id, fence, holder):
+            return outcome
+    raise Unavailable("the store keeps losing this run's shares of its limits")
+
+
 async def back_off(decided: Engine, command: QuotaBackOff) -> QuotasBackedOff:
     """Close the quotas of a running task for a while."""
     book, _ = await _check_lease(decided, command)
@@ -181,8 +213,10 @@ async def back_off(decided: Engine, command: QuotaBackOff) -> QuotasBackedOff:
         names = defining.back_off(book, command.execution_id, command.retry_after_ms)
         return QuotasBackedOff(quota_ids=names, until_ms=book.now_ms + command.retry_after_ms)
 
-    wanted = holder_key(command.execution_id)
-    return await decided.admissions.of_book(book).book.decide(rule, (wanted,))
+    closed = await _decide_admitted(decided, book, command, rule, ())
+    return closed or QuotasBackedOff(
+        quota_ids=(), until_ms=await decided.home.now_ms() + command.retry_after_ms
+    )
 
 
 async def report_usage(decided: Engine, command: BudgetReportUsage) -> UsageApplied | HardBreach:
@@ -225,21 +259,7 @@ async def _of_holder(
         if key != OTHER_BUDGETS
         for kind in (DocumentKind.LIMIT, DocumentKind.STANDING)
     }
-    wanted = (holder_key(command.execution_id), *wants)
-    lease_epoch = command.fence.lease_epoch if command.fence is not None else None
-    assert lease_epoch is not None, "the lease was checked"
-
-    def count_for_this_lease(book: Book) -> tuple[UsageApplied | HardBreach | None, bool]:
-        holder = book.holder(command.execution_id)
-        is_own = holder is not None and holder.lease_epoch <= lease_epoch
-        return rule(book) if is_own else None, holder is not None
-
-    outcome, is_held = await admission.book.decide(count_for_this_lease, wanted)
-    if outcome is None:  # the run has no limits, or has just lost its lease
-        await _check_lease(decided, command)
-        if not is_held:
-            return UsageApplied()
-        outcome = await admission.book.decide(rule, wanted)  # a failover has set the run's epoch back
+    outcome = await _decide_admitted(decided, book, command, rule, wants) or UsageApplied()
     count_breach(outcome)
     if isinstance(outcome, UsageApplied) and outcome.passed:
 

@@ -1,0 +1,67 @@
+"""A failover may keep a lease and lose its admission. The task's next renewal or report takes its shares again."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from flowfabric.backends.composed.engine import Engine
+from flowfabric.contract.errors import FlowFabricError
+from flowfabric.contract.execution import ExecutionReadContext, Loaded
+from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.lease import Lease
+from flowfabric.contract.limit import Holder, with_readable
+from flowfabric.contract.merged import without_parts
+from flowfabric.contract.payloads import Fence, Payload
+from flowfabric.contract.relations import MERGED_TAG
+from flowfabric.contract.schedule import NO_INPUT
+from flowfabric.rules import admission as rules, fencing
+from flowfabric.rules.decision import Decision
+from flowfabric.rules.lease import view
+from flowfabric.rules.limit_book import holder_key
+
+
+async def check_renewed(decided: Engine, loaded: Loaded) -> None:
+    """Look for the shares of a lease that was just renewed. If that fails, the next renewal looks again."""
+    lease = view(loaded, NO_INPUT, 0)
+    admission, execution_id = decided.admissions.of(lease.namespace), lease.execution_id
+    if admission.implied.run_of(lease, "") is None:
+        return
+    with suppress(FlowFabricError):
+        seen = await admission.book.decide(
+            lambda book: book.holder(execution_id), (holder_key(execution_id),)
+        )
+        if not rules.is_admitted(seen, lease.lease_epoch):
+            await readmit(decided, execution_id, lease.fence, seen)
+
+
+async def readmit(decided: Engine, execution_id: ExecutionId, fence: Fence, seen: Holder | None) -> bool:
+    """Give a live lease its shares in the place of the entry `seen` before. Return False if it has no limits.
+
+    Refuses: as the fence does.
+    """
+    loaded: Loaded = await decided.decide(
+        execution_id, lambda loaded, _: fencing.guard(loaded, fence) or Decision(reply=loaded), fence=fence
+    )
+    lease, record = view(loaded, NO_INPUT, 0), loaded.record.lease
+    admission = decided.admissions.of(lease.namespace)
+    if record is None or admission.implied.run_of(lease, "") is None:
+        return False
+    lease = replace(lease, input=await _read_input(decided, lease))
+    run = admission.implied.run_of(lease, record.worker_instance)
+    if not (
+        run
+        and await admission.book.decide(lambda book: rules.readmit(book, run, seen, record.acquired_at_ms))
+    ):
+        return False
+    live = await admission.book.lease_of(execution_id)
+    if live is None or live[0] != run.lease_epoch:  # its release may have come first
+        admission.release(rules.Release(execution_id, run.lease_epoch, run.needs))
+    return True
+
+
+async def _read_input(decided: Engine, lease: Lease) -> Payload:
+    read = ExecutionReadContext(execution_id=lease.execution_id, in_parts=True)
+    payload = (await decided.stores["execution"].read_context(read)).input
+    return with_readable(payload, without_parts(payload)) if MERGED_TAG in lease.tags else payload
