@@ -60,7 +60,13 @@ def check_work(outcome: Outcome, history: History) -> None:
         has_failed = begun and begun[0].name not in ended
         if begun and ended.get(begun[0].name, 0) < ended[PIVOT] and not (is_retry and has_failed):
             history.violate("a rerun repeats an earlier step", begun[0], rerun.run)
-        for call in history.called("flow.call") if begun else ():
+        # A called run that an operator has started over may have lost its result.
+        is_touched = any(
+            each.info.execution_id == rerun.run
+            for command in history.requested("execution.replay")
+            for each in [*outcome.lineage(command.execution_id)][1:]
+        )
+        for call in history.called("flow.call") if begun and not is_touched else ():
             command = call.command
             if command.execution_id == rerun.run and command.fence.lease_epoch > rerun.epoch:
                 if call.began < begun[0].t and not any(each.kind == "brief" for each in command.members):
