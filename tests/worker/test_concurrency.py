@@ -291,3 +291,13 @@ async def test_a_waiting_claim_leaves_capped_kinds_what_they_may_use() -> None:
         slots.begin("wide")
         claim = await claim_capped(slots, kinds)
     assert (claim.size, claim.kinds) == (1, kinds)
+
+
+async def test_a_cap_counts_runs_of_former_names_too(backend: Backend, rig: Rig) -> None:
+    renamed = App("renamed")
+    renamed.task(one_at_a_time.function, name="new", formerly="old", max_concurrency=1)
+    ids = [await rig.submit(name) for name in ("old", "new") * 10]
+    async with Worker(backend, renamed):
+        for execution_id in ids:
+            assert isinstance(await rig.result(execution_id), ResultCompleted)
+    assert gauges["capped"].most == 1

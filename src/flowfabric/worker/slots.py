@@ -31,8 +31,8 @@ class Reservation(msgspec.Struct, frozen=True):
 class Slots:
     """The slots of one worker. Belongs to one event loop."""
 
-    def __init__(self, size: int, caps: Mapping[str, int]) -> None:
-        """Make `size` slots; `caps` bounds single kinds."""
+    def __init__(self, size: int, caps: Mapping[str, int], renamed: Mapping[str, str] | None = None) -> None:
+        """Make `size` slots; `caps` bounds single tasks. `renamed` has the task of each former name."""
         self.size: Final = size
         self.running: int = 0
         """Handlers running."""
@@ -41,6 +41,7 @@ class Slots:
         self._open: int = 0
         self._reserved: int = 0
         self._caps: Final = dict(caps)
+        self._renamed: Final = dict(renamed or {})
         self._of_kind: dict[str, int] = dict.fromkeys(caps, 0)
         self._stuck_of_kind: dict[str, int] = dict.fromkeys(caps, 0)
         self._waiting: set[asyncio.Future[None]] = set()
@@ -90,7 +91,8 @@ class Slots:
                 {kind: self._caps[kind] - self._of_kind[kind] for kind in self._caps} if claimer == 0 else {}
             )
             capped = tuple(kind for kind, left in room.items() if left > 0)
-            kinds = tuple(kind for kind in kinds if kind not in self._caps or kind in capped)
+            closed = self._caps.keys() - capped
+            kinds = tuple(kind for kind in kinds if self._renamed.get(kind, kind) not in closed)
             if not kinds:
                 return None
             size = min([size, *(room[kind] for kind in capped)])
@@ -152,7 +154,8 @@ class Slots:
         """The kinds of which stuck handlers leave no room for any more; `*` for all."""
         if self.stuck >= 2 * self.size:
             return ("*",)
-        return tuple(kind for kind, stuck in self._stuck_of_kind.items() if stuck >= self._caps[kind])
+        full = [kind for kind, stuck in self._stuck_of_kind.items() if stuck >= self._caps[kind]]
+        return (*full, *(former for former, kind in self._renamed.items() if kind in full))
 
     @property
     def is_worn_out(self) -> bool:
