@@ -26,11 +26,12 @@ from flowfabric.contract.step import StepList
 from flowfabric.contract.stream import StreamTail
 from flowfabric.contract.versions import VersionList
 from flowfabric.contract.worker import TaskRead, WorkerList
+from flowfabric.payloads.large import OF_SCHEDULE
 from flowfabric.payloads.storage import folder_of
 from flowfabric.payloads.sweeping import TOKEN_FOLDER, sweep
 from tests.simulator import tasks
 from tests.simulator.history import History
-from tests.simulator.loop import pause
+from tests.simulator.loop import now, pause
 from tests.simulator.outcome import list_runs
 
 OPTIONS_WITHIN_S = 90
@@ -175,6 +176,9 @@ async def check_sweep(cluster: Any, history: History) -> None:
     is_too_soon = history.had("clock_jump") and all(
         note.kind == "brief" for note in history.notes["submitted"]
     )
+    # The carrier of a schedule that a failover has lost waits for its expiry.
+    if history.had("failover") and now() < limits.FLOW_WRITTEN_WITHIN_MS / 1_000:
+        folders = {each for each in folders if OF_SCHEDULE not in await place.files(each)}
     if folders and not runs and not is_too_soon:
         history.violate("large values outlast their runs", folders)
 
