@@ -1,4 +1,4 @@
-"""Reading the worker registry, which is listed in the order of names."""
+"""Reading the worker registry, which is listed in the order of names. Leases are not counted."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ async def find_worker(
     read: Callable[[WorkerList], Awaitable[WorkerPage]], namespace: Namespace, instance: WorkerInstance
 ) -> WorkerInfo | None:
     """Return a registered instance, alive or not; None when it is not known."""
-    async for page in pages(read, WorkerList(namespace=namespace, cursor=instance[:-1] or None)):
+    async for page in pages(
+        read, WorkerList(namespace=namespace, cursor=instance[:-1] or None, without_leases=True)
+    ):
         for found in page.workers:
             if found.worker_instance >= instance:
                 return found if found.worker_instance == instance else None
@@ -24,4 +26,5 @@ async def all_workers(
     read: Callable[[WorkerList], Awaitable[WorkerPage]], namespace: Namespace
 ) -> list[WorkerInfo]:
     """Return every registered instance, alive or not."""
-    return [each async for page in pages(read, WorkerList(namespace=namespace)) for each in page.workers]
+    command = WorkerList(namespace=namespace, without_leases=True)
+    return [each async for page in pages(read, command) for each in page.workers]

@@ -39,7 +39,7 @@ from flowfabric.contract.states import Durability
 from flowfabric.contract.step import StepsRestart, StepsStore, StepStore
 from flowfabric.contract.stream import StreamStore
 from flowfabric.contract.suspension import Suspend, SuspensionStore, WaitpointCreate
-from flowfabric.contract.worker import WorkerRegister, WorkerStore
+from flowfabric.contract.worker import WorkerList, WorkerRegister, WorkerStore
 
 
 class Capabilities(msgspec.Struct, frozen=True, kw_only=True):
@@ -79,6 +79,7 @@ DISPENSABLE: Final[Mapping[type[msgspec.Struct], tuple[str, ...]]] = {
     StepsStore: ("after", "is_last"),
     Suspend: ("calls",),
     WaitpointCreate: ("created_at_ms", "submitters"),
+    WorkerList: ("without_leases",),
     WorkerRegister: ("tasks",),
 }
 """Fields that earlier versions refuse and can do without: sent only to servers that accept them."""

@@ -101,7 +101,9 @@ class Fence:
             for run in (*counted.counts, *latest.executions):
                 if bounds.has_task(run.kind):
                     kinds.setdefault(run.lane, set()).add(run.kind)
-            workers = await self._stores.worker.list(WorkerList(namespace=namespace or DEFAULT_NAMESPACE))
+            workers = await self._stores.worker.list(
+                WorkerList(namespace=namespace or DEFAULT_NAMESPACE, without_leases=True)
+            )
             for worker in workers.workers:
                 if not worker.kinds or any(map(bounds.has_task, worker.kinds)):
                     for lane in worker.lanes:

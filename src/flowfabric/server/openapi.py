@@ -476,7 +476,7 @@ def _batch_item(components: Components, problems: _Problems) -> dict[str, Any]:
 async def running_tasks(stores: Stores, bounds: Bounds) -> list[TaskInfo]:
     """Read what workers say of the tasks that they run: those of the token's namespace, or the default one."""
     namespace = Namespace(bounds.chosen or bounds.namespaces[0]) if bounds.namespaces else DEFAULT_NAMESPACE
-    page = await stores.worker.list(WorkerList(namespace=namespace, limit=limits.PAGE_MAX))
+    page = await stores.worker.list(WorkerList(namespace=namespace, without_leases=True))
     kinds = sorted({kind for worker in page.workers if worker.alive for kind in worker.kinds})
     found: list[TaskInfo] = []
     for kind in [kind for kind in kinds if bounds.has_task(kind)][:TASKS_MAX]:

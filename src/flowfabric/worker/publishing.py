@@ -96,7 +96,7 @@ class Publisher:
         namespace = self._registration.namespace
         workers = await all_workers(self._stores.worker.list, namespace)
         retired: list[str] = []
-        if len({each.version for each in workers}) > 1:
+        if len({each.version for each in workers if each.alive}) > 1:
             page = await self._stores.worker.list_versions(VersionList(namespace=namespace, limit=1))
             retired = [each.version for each in page.versions if each.retired]
         return tasks_led_by(self._registration.worker_instance, workers, retired) & {*self._own}

@@ -18,7 +18,6 @@ from flowfabric.backends.reading.worker import details_of, worker_of
 from flowfabric.contract import limits
 from flowfabric.contract.errors import OutcomeUnknown, ResourceExhausted, Unavailable
 from flowfabric.contract.execution import Loaded
-from flowfabric.contract.ids import Namespace
 from flowfabric.contract.projections import WORKERS_ASKED, asks_all
 from flowfabric.contract.worker import (
     TaskInfo,
@@ -26,6 +25,7 @@ from flowfabric.contract.worker import (
     WorkerExpire,
     WorkerExpired,
     WorkerHeartbeat,
+    WorkerList,
     WorkerMarkDead,
     WorkerMarkedDead,
     WorkerRecord,
@@ -121,10 +121,10 @@ class PostgresWorkers:
     # For other concepts -------------------------------------------------------------------------------------------
 
     async def load_page(
-        self, namespace: Namespace, after: str, count: int
+        self, command: WorkerList, after: str, count: int
     ) -> tuple[list[tuple[WorkerRecord, int]], int]:
         """Load instances after a name, at most so many, with how many leases each holds; and the time."""
-        found = await self._calls.rows(self._sql["page"], namespace, after, count)
+        found = await self._calls.rows(self._sql["page"], command.namespace, after, count)
         return [(_record(row), row["leases"]) for row in found], found[0]["now_ms"] if found else 0
 
     async def live(self, loaded: Loaded, now_ms: int) -> tuple[list[WorkerRecord], bool]:

@@ -21,7 +21,7 @@ from flowfabric.contract.worker import (
 )
 from flowfabric.virtual_time import loop_time
 
-Load = Callable[[Namespace, str, int], Awaitable[tuple[Sequence[tuple[WorkerRecord, int]], int]]]
+Load = Callable[[WorkerList, str, int], Awaitable[tuple[Sequence[tuple[WorkerRecord, int]], int]]]
 """Loads instances of a namespace after a name, at most so many, with how many leases each holds; and the time."""
 
 
@@ -61,7 +61,7 @@ class WorkerReads:
     async def list(self, command: WorkerList) -> WorkerPage:
         """List the instances of a namespace by name. The cursor is the name of the last instance on the page."""
         command.check()
-        found, now_ms = await self._load(command.namespace, command.cursor or "", command.limit + 1)
+        found, now_ms = await self._load(command, command.cursor or "", command.limit + 1)
         page = tuple(info(worker, leases, now_ms) for worker, leases in found[: command.limit])
         return WorkerPage(
             workers=page, next_cursor=page[-1].worker_instance if len(found) > command.limit else None
