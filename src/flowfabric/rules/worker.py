@@ -87,9 +87,9 @@ def expire(existing: WorkerRecord | None, now_ms: int) -> WorkerDecision:
 
 
 def tasks_led_by(instance: str, workers: Iterable[WorkerInfo], retired: Container[str | None]) -> set[Kind]:
-    """Return the tasks of which an instance is the latest live worker. Retired versions count as older."""
+    """Return the tasks of which an instance is the latest of these workers. Retired versions count as older."""
     in_order = sorted(
-        (each for each in workers if each.alive),
+        workers,
         key=lambda each: (each.version not in retired, each.registered_at_ms, each.worker_instance),
     )
     leaders = {kind: each.worker_instance for each in in_order for kind in each.kinds}

@@ -19,7 +19,7 @@ from flowfabric.backends.registered import all_workers
 from flowfabric.contract.backend import Stores
 from flowfabric.contract.errors import FlowFabricError, TaskNotFound
 from flowfabric.contract.ids import Kind
-from flowfabric.contract.versions import VersionList
+from flowfabric.contract.versions import VersionList, version_of
 from flowfabric.contract.worker import TaskInfo, TaskRead, WorkerRegister, task_info
 from flowfabric.rules.worker import tasks_led_by
 from flowfabric.telemetry import log
@@ -93,13 +93,14 @@ class Publisher:
         return found
 
     async def _find_led(self) -> set[Kind]:
-        namespace = self._registration.namespace
-        workers = await all_workers(self._stores.worker.list, namespace)
-        retired: list[str] = []
-        if len({each.version for each in workers if each.alive}) > 1:
+        namespace, instance = self._registration.namespace, self._registration.worker_instance
+        workers = [each for each in await all_workers(self._stores.worker.list, namespace) if each.alive]
+        alike = [each for each in workers if each.version == version_of(instance)]
+        led = tasks_led_by(instance, alike, ())
+        if led and len(alike) < len(workers):  # only now, because a list of versions reads runs too
             page = await self._stores.worker.list_versions(VersionList(namespace=namespace, limit=1))
-            retired = [each.version for each in page.versions if each.retired]
-        return tasks_led_by(self._registration.worker_instance, workers, retired) & {*self._own}
+            led = tasks_led_by(instance, workers, [each.version for each in page.versions if each.retired])
+        return led & {*self._own}
 
 
 def _schedule_of(task: TaskInfo | None) -> object:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -328,3 +329,11 @@ async def test_a_caller_that_goes_away_during_the_check(
     with pytest.raises(asyncio.CancelledError):
         await claiming
     assert [await claimed(local, version) for version in "12"] == [[old], [new]]
+
+
+async def test_claims_share_a_reading_of_the_fleet(local: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hundreds of workers look again every second of a deploy."""
+    monkeypatch.setattr(versions, "FRESH_S", 60.0)
+    monkeypatch.setattr(versions, "_read_retired", read := AsyncMock(side_effect=versions._read_retired))
+    await asyncio.gather(*(local.claim(worker_instance=f"w{number}:v-1") for number in range(20)))
+    assert read.call_count == 1

@@ -20,6 +20,7 @@ from flowfabric.backends.claiming import HAND_BACK_WITHIN_S, call_until_answered
 from flowfabric.backends.composed.hiding import create_hidden
 from flowfabric.backends.deciding import Decider
 from flowfabric.backends.origins import Origin, read_origin
+from flowfabric.backends.per_loop import PerLoop
 from flowfabric.backends.registered import all_workers
 from flowfabric.contract.errors import ExecutionNotFound, FlowFabricError, OutcomeUnknown
 from flowfabric.contract.execution import ExecutionDefinition, ExecutionList
@@ -72,6 +73,7 @@ class Versions:
         self._reroute: Final = reroute
         self._claim_ids: Final = ClaimIds()
         self._fleets: Final[dict[tuple[Namespace, str], _FleetState]] = {}
+        self._readings: Final = PerLoop(dict[tuple[Namespace, str], asyncio.Future[None]])
 
     def claim(self, look: Look, command: LeaseClaim) -> Awaitable[LeasesClaimed]:
         """Claim the runs that the worker's version may run."""
@@ -179,10 +181,23 @@ class Versions:
         return None
 
     async def _fleet(self, namespace: Namespace, version: str) -> _FleetState:
-        known = self._fleets.get((namespace, version))
-        if known is not None and known.is_fresh:
+        """Return a fresh reading. The claims of many workers share one, unless it fails or takes too long."""
+        key = namespace, version
+        if (known := self._fleets.get(key)) is not None and known.is_fresh:
             return known
-        return await self._read_fleet(namespace, version, has_others=known is not None and bool(known.leaves))
+        readings = self._readings.get()
+        if (under_way := readings.get(key)) is not None:
+            await asyncio.wait((under_way,), timeout=FRESH_S)
+            if (known := self._fleets.get(key)) is not None and known.is_fresh:
+                return known
+        own = readings[key] = asyncio.get_running_loop().create_future()
+        try:
+            return await self._read_fleet(
+                namespace, version, has_others=known is not None and bool(known.leaves)
+            )
+        finally:
+            own.set_result(None)
+            readings.pop(key, None)
 
     async def _read_fleet(self, namespace: Namespace, version: str, *, has_others: bool) -> _FleetState:
         """Read the fleet. The registry is read only during a deploy: from the first run of another version on."""
