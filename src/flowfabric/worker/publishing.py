@@ -104,4 +104,9 @@ class Publisher:
 
 
 def _schedule_of(task: TaskInfo | None) -> object:
-    return msgspec.json.decode(task.input_schema or "{}").get(SCHEDULE_KEYWORD) if task else None
+    try:
+        return msgspec.json.decode(task.input_schema if task else "", type=dict[str, object]).get(
+            SCHEDULE_KEYWORD
+        )
+    except msgspec.MsgspecError:  # it has no schema
+        return None
