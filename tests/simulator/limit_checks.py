@@ -159,7 +159,6 @@ def check_budgets(outcome: Outcome, history: History) -> None:
     """
     if history.requested("budget.reset", "budget.delete"):
         return
-    kept_from = max((each.ended for each in history.faults if each.name == "failover"), default=-1.0)
     for namespace, budget in outcome.budgets:
         if budget.per or budget.reset_interval_ms:
             continue
@@ -167,7 +166,9 @@ def check_budgets(outcome: Outcome, history: History) -> None:
         def reports(event: str, namespace: str = namespace) -> list[Any]:
             return [note for note in history.notes[event] if note.namespace == namespace]
 
-        spent = [note for note in reports("spent") if _is_paid(outcome, note) and note.began > kept_from]
+        spent = [
+            note for note in reports("spent") if _is_paid(outcome, note) and note.began > outcome.failover_at
+        ]
         least = sum(note.tokens for note in spent)
         most = sum(note.tokens for note in reports("spending") if _may_be_paid(outcome, history, note.run))
         if not least <= budget.used.get("tokens", 0) <= most:

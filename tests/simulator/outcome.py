@@ -84,7 +84,7 @@ class Outcome:
                 if lease.attempt_type.value == "replay":
                     self._leased_as_rerun.add(lease.execution_id)
         self._history = history
-        self._failover_at = max(
+        self.failover_at = max(
             (each.ended for each in history.faults if each.name == "failover"), default=-1.0
         )
         self._changed_partitions = find_changed_partitions(history)
@@ -127,8 +127,8 @@ class Outcome:
         return (
             found is None
             or not self.is_clock_steady
-            or self.seconds(found.info.created_at_ms) <= self._failover_at
-            or min(self.leased_at[run].values(), default=0.0) <= self._failover_at
+            or self.seconds(found.info.created_at_ms) <= self.failover_at
+            or min(self.leased_at[run].values(), default=0.0) <= self.failover_at
         )
 
     def is_one_story(self, run: str) -> bool:

@@ -33,7 +33,7 @@ from flowfabric.contract.errors import (
     QuotaNotFound,
     Unavailable,
 )
-from flowfabric.contract.execution import ExecutionDefinition, ExecutionProgress, Loaded
+from flowfabric.contract.execution import ExecutionProgress, Loaded
 from flowfabric.contract.limit import (
     INDEX_KEY,
     OTHER_BUDGETS,
@@ -54,7 +54,7 @@ from flowfabric.contract.quota import (
 )
 from flowfabric.contract.states import LeaseEventName
 from flowfabric.contract.transient import after_change
-from flowfabric.rules import defining, fencing, spending, transitions
+from flowfabric.rules import defining, spending, transitions
 from flowfabric.rules.admission import is_admitted, resumable
 from flowfabric.rules.decision import Decision
 from flowfabric.rules.execution import hurry
@@ -173,11 +173,7 @@ async def _check_lease(
         if book is not None:
             return book, [gate.partition("~")[0] for gate in gates.gates_of(fence.route)]
 
-    def guard_and_read(loaded: Loaded, now_ms: int) -> Decision[Any]:
-        refused = fencing.guard(loaded, command.fence)
-        return refused if refused is not None else Decision(reply=loaded.definition)
-
-    definition: ExecutionDefinition = await decided.decide(command.execution_id, guard_and_read, fence=fence)
+    definition = (await decided.read_held(command.execution_id, fence)).definition
     had = passed_on(definition.policy) or PassedOn()
     return book_of(definition.namespace), [key_of("budget", name) for name in had.budget_ids]
 

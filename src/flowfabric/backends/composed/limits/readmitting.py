@@ -16,8 +16,7 @@ from flowfabric.contract.merged import without_parts
 from flowfabric.contract.payloads import Fence, Payload
 from flowfabric.contract.relations import MERGED_TAG
 from flowfabric.contract.schedule import NO_INPUT
-from flowfabric.rules import admission as rules, fencing
-from flowfabric.rules.decision import Decision
+from flowfabric.rules import admission as rules
 from flowfabric.rules.lease import view
 from flowfabric.rules.limit_book import holder_key
 
@@ -41,9 +40,7 @@ async def readmit(decided: Engine, execution_id: ExecutionId, fence: Fence, seen
 
     Refuses: as the fence does.
     """
-    loaded: Loaded = await decided.decide(
-        execution_id, lambda loaded, _: fencing.guard(loaded, fence) or Decision(reply=loaded), fence=fence
-    )
+    loaded = await decided.read_held(execution_id, fence)
     lease, record = view(loaded, NO_INPUT, 0), loaded.record.lease
     admission = decided.admissions.of(lease.namespace)
     if record is None or admission.implied.run_of(lease, "") is None:
