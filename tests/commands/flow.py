@@ -12,6 +12,7 @@ _ONE: Final = (FlowMember(name="a", kind="k"),)
 
 FIELDS: Final[dict[str, dict[str, Any]]] = {
     "create": {"flow_kind": "f"},
+    "find_id": {"idempotency_key": "k"},
     "add": {"flow_id": _FLOW},
     "seal": {"flow_id": _FLOW},
     "cancel": {"flow_id": _FLOW},
@@ -19,4 +20,4 @@ FIELDS: Final[dict[str, dict[str, Any]]] = {
     "list_members": {"flow_id": _FLOW},
     "call": {"name": "c", "members": _ONE},
 }
-UNPUBLISHED: Final = frozenset({"seal", "list_members", "call"})
+UNPUBLISHED: Final = frozenset({"find_id", "seal", "list_members", "call"})

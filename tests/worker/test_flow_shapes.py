@@ -86,3 +86,28 @@ async def test_only_a_key_makes_a_duplicate(ff, key, monkeypatch) -> None:
     monkeypatch.setattr(ff.backend.flow, "create", with_lost_reply)
     run = await ff.client.submit(app.workflow("once").add(echo, 1), idempotency_key=key)
     assert run.duplicate is (key is not None)
+
+
+JOINS = {
+    "first": lambda flow, nodes: flow.first(nodes),
+    "quorum": lambda flow, nodes: flow.quorum(nodes, need=2),
+    "outcomes": lambda flow, nodes: flow.outcomes(nodes),
+    "first of an empty map": lambda flow, nodes: flow.first([flow.map(echo, []), *nodes]),
+}
+
+
+@pytest.mark.parametrize("join", JOINS)
+def test_after_holds_for_tasks_behind_a_join(ff, join) -> None:
+    flow = app.workflow("ordered")
+    joined = JOINS[join](flow.after(flow.add(migrate)), [flow.add(echo, 1), flow.add(echo, 2)])
+    assert ff.submit(flow.add(echo, "last", joined.result)).result() == "last"
+    assert seen[-2:] == ["migrated", "last"]
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+async def test_a_submit_is_repeated_under_its_id(ff, key) -> None:
+    """An unknown outcome names the id for that."""
+    flow = app.workflow("once").add(echo, 1)
+    run = await ff.client.submit(flow, idempotency_key=key)
+    again = await ff.client.submit(flow, idempotency_key=key, execution_id=run.id)
+    assert (again.id, again.duplicate) == (run.id, True)

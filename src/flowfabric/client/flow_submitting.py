@@ -2,35 +2,43 @@
 
 from __future__ import annotations
 
-import asyncio
-import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, Generic
+from typing import TYPE_CHECKING, Any, Final, Generic, TypedDict, Unpack
 
 import msgspec
 
+from flowfabric.backends import flow_keys
 from flowfabric.client.argument_checks import tags_of
 from flowfabric.client.submittable import ResultT, ResultT_co, Submittable
-from flowfabric.contract import ids, limits
-from flowfabric.contract.errors import Refused
-from flowfabric.contract.execution import ExecutionInfo, ExecutionReadInfo
-from flowfabric.contract.flow import FlowCreate, FlowCreated, FlowDuplicate
+from flowfabric.client.submitting import RunOptions, check_option_names
+from flowfabric.contract import ids
+from flowfabric.contract.errors import InvalidInput, Misuse, RouteNotFound
+from flowfabric.contract.flow import FlowCreate, FlowCreated, FlowDuplicate, FlowFindId
 from flowfabric.contract.flow_graph import FlowMember, in_turn
 from flowfabric.contract.ids import ExecutionId, Namespace
 from flowfabric.contract.policies import ExecutionPolicy
-from flowfabric.contract.states import TERMINAL_STATES
-from flowfabric.contract.transient import TRANSIENT
+from flowfabric.telemetry import trace
 
 if TYPE_CHECKING:
     from flowfabric.client.facade import Client
     from flowfabric.client.run import Run
 
-_KEYS: Final = uuid.UUID("6f1d3c52-8a51-4f0e-9b6c-0d6f3f1c7a11")
-RUNS_OF_A_KEY: Final = 32
-"""How many runs of workflows that had the same idempotency key, one after the other, may be kept at once."""
 SUBMISSION_MS: Final = -(2**52)
 """Stands for the instant of the submission in members that are written before it: their delays count from then."""
+
+
+class FlowOptions(TypedDict, total=False):
+    """The options of a workflow's submit."""
+
+    idempotency_key: str | None
+    priority: int | None
+    tags: Mapping[str, str] | None
+    namespace: str | None
+    execution_id: str | None
+    traceparent: str | None
+    fairness_key: str | None
+    weight: float | None
 
 
 class Submitted(ABC, Generic[ResultT_co]):
@@ -91,60 +99,56 @@ async def submit_whole(
     create: Callable[[FlowCreate], Awaitable[FlowCreated | FlowDuplicate]],
     submitted: Submitted[ResultT],
     /,
-    *,
-    idempotency_key: str | None = None,
-    priority: int | None = None,
-    tags: Mapping[str, str] | None = None,
-    fairness_key: str | None = None,
-    weight: float | None = None,
+    **options: Unpack[FlowOptions],
 ) -> Run[ResultT]:
-    """Submit the whole workflow that a part belongs to; with the same `idempotency_key` it is the same run."""
-    part = submitted.wanted()
+    """Submit the whole workflow that a part belongs to; with the same key or id it is the same run."""
+    check_option_names(options, FlowOptions)
+    part, chosen = submitted.wanted(), RunOptions(**options)
+    key, flow_id, namespace = (
+        chosen.idempotency_key,
+        chosen.execution_id,
+        chosen.namespace or client.namespace,
+    )
+    if flow_id is None or key:  # a key finds the id of an unknown outcome by itself
+        flow_id = await mint_flow_id(client, namespace, key)
+        if chosen.execution_id not in (None, flow_id):
+            raise Misuse("a workflow's id follows from its idempotency_key: leave execution_id out")
     members = part.members
     if any((member.not_before_ms or 0) < 0 for member in members):
         members = since(members, await client.now_ms())
-    command = FlowCreate(
-        flow_id=await mint_flow_id(client, client.namespace, idempotency_key),
-        flow_kind=ids.Kind(part.flow_kind),
-        namespace=Namespace(client.namespace),
-        members=in_turn(members, fairness_key, weight),
-        answer=part.name,
-        policy=part.policy,
-        priority=priority,
-        tags=tags_of(tags),
-    )
-    created = await create(command)
+    with trace.span(f"submit {part.flow_kind}", role="producer", parent=chosen.traceparent):
+        command = FlowCreate(
+            flow_id=ExecutionId(flow_id),
+            flow_kind=ids.Kind(part.flow_kind),
+            namespace=Namespace(namespace),
+            members=in_turn(members, chosen.fairness_key, chosen.weight),
+            answer=part.name,
+            policy=part.policy,
+            priority=chosen.priority,
+            tags=tags_of(chosen.tags),
+            traceparent=chosen.traceparent or trace.current_traceparent(),
+        )
+        created = await create(command)
     run = client.run(created.flow_id, part.task)
-    # Without a key, a duplicate is this very submit, sent again after a lost reply.
-    is_duplicate = bool(idempotency_key) and isinstance(created, FlowDuplicate)
+    # Without a key or id, a duplicate is this very submit, sent again after a lost reply.
+    is_duplicate = bool(key or chosen.execution_id) and isinstance(created, FlowDuplicate)
     run._duplicate = is_duplicate  # pyright: ignore[reportPrivateUsage] -- as submit does
     return run
 
 
 async def mint_flow_id(client: Client, namespace: str, idempotency_key: str | None) -> ExecutionId:
     """Return an id for a workflow; with the same `idempotency_key` it is the same one for as long as that counts."""
-    partitions = (await client.stores.capabilities()).partitions
+    stores = client.stores
     if not idempotency_key:
-        return ids.mint_execution_id(partitions)
-    names = [f"{namespace}\0{idempotency_key}" + (f"\0{n}" if n else "") for n in range(RUNS_OF_A_KEY)]
-    runs = [ids.mint_execution_id(partitions, value=uuid.uuid5(_KEYS, name)) for name in names]
-    known = await asyncio.gather(*(_info(client, each) for each in runs))
-    latest = max(
-        (info for info in known if info is not None), key=lambda info: info.created_at_ms, default=None
-    )
-    if latest is None:
-        return runs[0]
-    is_over = latest.public_state in TERMINAL_STATES
-    if not is_over or await client.now_ms() < latest.created_at_ms + limits.DEDUP_WINDOW_DEFAULT_MS:
-        return latest.execution_id
-    following = (known.index(latest) + 1) % RUNS_OF_A_KEY
-    return runs[following] if known[following] is None else latest.execution_id
-
-
-async def _info(client: Client, flow_id: ExecutionId) -> ExecutionInfo | None:
+        return ids.mint_execution_id((await stores.capabilities()).partitions)
+    command = FlowFindId(idempotency_key=f"{idempotency_key}", namespace=Namespace(namespace))
     try:
-        return await client.stores.execution.read_info(ExecutionReadInfo(execution_id=flow_id))
-    except TRANSIENT:
-        raise
-    except Refused:  # there is none, or this client may only submit
-        return None
+        return (
+            await stores.flow.find_id(msgspec.structs.replace(command, former_namespace=namespace))
+        ).flow_id
+    except (
+        RouteNotFound,
+        InvalidInput,
+    ):  # an earlier server, also in a batch; or a key that no request takes
+        counts = (await stores.capabilities()).partitions
+        return await flow_keys.find_id(stores.execution.read_info, command, counts, await client.now_ms())

@@ -27,7 +27,7 @@ from flowfabric.contract.execution import (
 )
 from flowfabric.contract.flow import FlowCall, FlowCreate, FlowStore
 from flowfabric.contract.flow_graph import FlowMember
-from flowfabric.contract.ids import ExecutionId, Namespace, PartitionCounts, WorkerInstance
+from flowfabric.contract.ids import DEFAULT_NAMESPACE, ExecutionId, Namespace, PartitionCounts, WorkerInstance
 from flowfabric.contract.lane import LaneStore
 from flowfabric.contract.lease import LeaseStore
 from flowfabric.contract.notice import NoticeStore
@@ -61,6 +61,12 @@ class Capabilities(msgspec.Struct, frozen=True, kw_only=True):
     """Fields of commands that it takes and an earlier version would refuse, as `Command.field`."""
     now_ms: int | None = None
     """The store's time when a server was asked; that of the server may be another."""
+    namespace: Namespace = DEFAULT_NAMESPACE
+    """The namespace of requests that name none: that of a bound token."""
+
+    def resolve(self, namespace: Namespace) -> Namespace:
+        """Return the namespace that a request with this one reaches."""
+        return self.namespace if namespace == DEFAULT_NAMESPACE else namespace
 
 
 DISPENSABLE: Final[Mapping[type[msgspec.Struct], tuple[str, ...]]] = {
@@ -69,7 +75,7 @@ DISPENSABLE: Final[Mapping[type[msgspec.Struct], tuple[str, ...]]] = {
     ExecutionReadContext: ("in_parts",),
     ExecutionReadResult: ("in_parts",),
     Fence: ("after", "write"),
-    FlowCall: ("former_digests", "undone_at_ms"),
+    FlowCall: ("former_digests", "traceparent", "undone_at_ms"),
     FlowCreate: ("creator",),
     FlowMember: ("fairness_key", "weight"),
     SchedulePublish: ("actor", "renamed"),

@@ -15,6 +15,7 @@ from flowfabric.contract.errors import CycleDetected, InvalidInput
 from flowfabric.contract.execution_reads import check_tags
 from flowfabric.contract.fairness import check_fairness
 from flowfabric.contract.ids import ExecutionId, Lane
+from flowfabric.contract.limit import PassedOn, join_limits, passed_on
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.pointers import place_value
 from flowfabric.contract.policies import ExecutionPolicy, check_policy
@@ -181,9 +182,27 @@ def in_turn(
     return tuple(
         member
         if member.fairness_key is not None
-        else msgspec.structs.replace(member, fairness_key=fairness_key, weight=weight)
+        else msgspec.structs.replace(member, fairness_key=fairness_key, weight=member.weight or weight)
         for member in members
     )
+
+
+def within_limits(members: Sequence[FlowMember], shared: PassedOn | None) -> tuple[FlowMember, ...]:
+    """Return members that have these limits beside their own, and those of the workflows that they are within."""
+    flows = {member.name: member for member in members if member.is_flow}
+
+    def inherited(member: FlowMember) -> PassedOn | None:
+        outer = flows.get(member.within)
+        return shared if outer is None else join_limits(inherited(outer), passed_on(outer.policy))
+
+    def with_limits(member: FlowMember) -> FlowMember:
+        if (more := inherited(member)) is None:
+            return member
+        policy = member.policy or ExecutionPolicy()
+        policy = msgspec.structs.replace(policy, passed_on=join_limits(more, policy.passed_on))
+        return msgspec.structs.replace(member, policy=policy)
+
+    return tuple(map(with_limits, members))
 
 
 def member_id(flow_id: ExecutionId, name: str) -> ExecutionId:

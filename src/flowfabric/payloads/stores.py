@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from flowfabric.backends.creating import item_of
 from flowfabric.contract import limits
 from flowfabric.contract.attempt import AttemptWriteLog
-from flowfabric.contract.backend import Stores
+from flowfabric.contract.backend import Capabilities, Stores
 from flowfabric.contract.creating import says_the_same
 from flowfabric.contract.errors import (
     Corrupt,
@@ -38,7 +38,7 @@ from flowfabric.contract.execution import (
 )
 from flowfabric.contract.flow import FlowCall, FlowCalled, FlowCreate
 from flowfabric.contract.flow_graph import FlowMember, digest_of, member_id, namings
-from flowfabric.contract.ids import ExecutionId, PartitionCounts, mint_execution_id, mint_uuid
+from flowfabric.contract.ids import ExecutionId, Namespace, PartitionCounts, mint_execution_id, mint_uuid
 from flowfabric.contract.lease import LeasesClaimed, LeaseTaken
 from flowfabric.contract.merged import in_parts, parts_in
 from flowfabric.contract.operations import OPERATIONS
@@ -87,7 +87,7 @@ class CodecStores:
     def __init__(self, inner: Any, codec: PayloadCodec) -> None:
         self.inner: Final = inner
         self.codec: Final = codec
-        self._partitions: PartitionCounts | None = None
+        self._capabilities: Capabilities | None = None
         for concept in {operation.concept for operation in OPERATIONS.values()}:
             setattr(self, concept, _Concept(self, getattr(inner, concept)))
 
@@ -229,11 +229,12 @@ class CodecStores:
         )
 
     async def _encode_schedule_input(
-        self, schedule: ScheduleSet | TaskSchedule, namespace: str, name: str
+        self, schedule: ScheduleSet | TaskSchedule, namespace: Namespace, name: str
     ) -> Payload:
         """Encode the input of a schedule. Large values stay while the schedule or one of its runs is there."""
         carrier: ExecutionId | None = None
         if self.codec.needs_run(schedule.input):
+            namespace = (await self._learn()).resolve(namespace)
             carrier = carrier_id(registry_id(namespace, await self._counts()), name)
         field = Field("input", schedule.kind, salt=f"{namespace} {name}")
         encoded = await self.codec.encode(schedule.input, field, carrier)
@@ -282,7 +283,7 @@ class CodecStores:
 
     async def _create(self, carry: Carry, command: ExecutionCreate) -> Any:
         """Create an execution; a repetition is one as well when the store sees other bytes for the same input."""
-        encoded = await encode_create(self.codec, command, self._counts)
+        encoded = await self._encode_create(command)
         try:
             return await carry(encoded)
         except IdempotencyConflict as conflict:
@@ -292,7 +293,7 @@ class CodecStores:
             return await carry(first)
 
     async def _create_many(self, carry: Carry, command: ExecutionCreateMany) -> ExecutionsCreated:
-        encoded = await together(encode_create(self.codec, each, self._counts) for each in command.executions)
+        encoded = await together(map(self._encode_create, command.executions))
         created: ExecutionsCreated = await carry(replace(command, executions=tuple(encoded)))
         results = list(created.results)
         for at, result in enumerate(results):
@@ -338,10 +339,20 @@ class CodecStores:
         is_same = first != encoded.input and (one == other or says_the_same(one, other))
         return replace(encoded, input=first, execution_id=None) if is_same else None
 
+    async def _encode_create(self, command: ExecutionCreate) -> ExecutionCreate:
+        if command.idempotency_key and self.codec.needs_run(
+            command.input
+        ):  # its id follows from its namespace
+            command = replace(command, namespace=(await self._learn()).resolve(command.namespace))
+        return await encode_create(self.codec, command, self._counts)
+
     async def _counts(self) -> PartitionCounts:
-        known = self._partitions
+        return (await self._learn()).partitions
+
+    async def _learn(self) -> Capabilities:
+        known = self._capabilities
         if known is None:
-            known = self._partitions = (await self.inner.capabilities()).partitions
+            known = self._capabilities = await self.inner.capabilities()
         return known
 
     # Replies ------------------------------------------------------------------------------------------------------

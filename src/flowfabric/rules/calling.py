@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import chain
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from flowfabric.contract import limits
 from flowfabric.contract.documents import DocumentKind
-from flowfabric.contract.errors import LeaseRevoked
+from flowfabric.contract.errors import LeaseRevoked, Unavailable
 from flowfabric.contract.flow import FlowCall, FlowCalled
 from flowfabric.contract.flow_graph import call_id, digest_of, member_id, namings
 from flowfabric.contract.ids import ExecutionId
@@ -17,11 +17,13 @@ from flowfabric.contract.states import TerminalOutcome
 from flowfabric.rules import fencing
 from flowfabric.rules.decision import Loaded
 from flowfabric.rules.due_between import is_flow, is_halted
-from flowfabric.rules.flow import adopt, write
+from flowfabric.rules.flow import adopt, revive, write
 from flowfabric.rules.planning import Part
-from flowfabric.rules.rerunning import rerun
 from flowfabric.rules.settling import cancel, judge, reopen, settle
 from flowfabric.rules.view import EarlyDecision, Subject, View
+
+_SET_ASIDE: Final = "-"
+"""A digest that no arguments have."""
 
 
 class NewCall(NamedTuple):
@@ -39,7 +41,10 @@ def look_up(view: View, command: FlowCall) -> FlowCalled | NewCall:
     if refused is not None:
         raise EarlyDecision(refused)
     known = child_id_of(command, caller.loaded)
-    if caller.relations.children and caller.record.lease_epoch > 1 and not command.undoes:
+    is_resumed = caller.record.lease_epoch > 1
+    is_old = view.now_ms >= caller.definition.created_at_ms + limits.FLOW_WRITTEN_WITHIN_MS
+    may_be_half_written = len(command.members) > 1 and (is_resumed or is_old)
+    if ((is_resumed and caller.relations.children) or may_be_half_written) and not command.undoes:
         known = recall(view, command, known)
     return known if isinstance(known, FlowCalled) else NewCall(caller.loaded, known, view.now_ms)
 
@@ -60,10 +65,11 @@ def calling(view: View, command: FlowCall) -> tuple[Subject, str]:
 def call(view: View, command: FlowCall, child_id: ExecutionId, parts: Sequence[Part]) -> FlowCalled:
     """Start the called run, once all of it is written but these parts."""
     caller, waitpoint = calling(view, command)
-    for part in parts:
-        _revive(view, view.get(part.execution_id))
-    write(view, parts, None)
     child = view.the(child_id)
+    revive(view, child)
+    if child.relations.asked == _SET_ASIDE or _has_broken_off(command, child):
+        raise Unavailable("an earlier try of the call has just expired")
+    write(view, parts, None)
     if child.relations.parent is not None:
         return _called_before(view, command, waitpoint, child)
     adopt(view, caller, child)
@@ -75,15 +81,6 @@ def call(view: View, command: FlowCall, child_id: ExecutionId, parts: Sequence[P
         reopen(view, child, is_deep=is_flow(child))
     judge(view, child)
     return _settle_and_reply(view, command, waitpoint, child)
-
-
-def _revive(view: View, held: Subject | None) -> None:
-    """Take up a run that has expired unwritten: the same call broke off over an hour ago."""
-    is_expired = held is not None and held.record.state.terminal_outcome is TerminalOutcome.EXPIRED
-    if held is not None and is_expired and not held.record.is_related:
-        again = rerun(held.loaded, view.now_ms, "flow", is_counted=False)
-        assert again is not None, "it is not counted"
-        held.take(again)
 
 
 def child_id_of(command: FlowCall, caller: Loaded) -> ExecutionId:
@@ -102,7 +99,11 @@ def recall(view: View, command: FlowCall, child_id: ExecutionId) -> FlowCalled |
     """
     caller, waitpoint = calling(view, command)
     former: list[Subject] = []
-    while (child := view.get(child_id)) is not None and child.relations.parent is not None:
+    while (child := view.get(child_id)) is not None:
+        if _has_broken_off(command, child):
+            _set_aside(view, caller, child, command.name)
+        if child.relations.parent is None:
+            break
         if child.relations.wakes == waitpoint:
             return _called_before(view, command, waitpoint, child)
         former.append(child)
@@ -119,6 +120,22 @@ def recall(view: View, command: FlowCall, child_id: ExecutionId) -> FlowCalled |
     ):
         return recall(view, command, _next_id(child_id))
     return child_id
+
+
+def _has_broken_off(command: FlowCall, child: Subject) -> bool:
+    """Say whether a call of several runs was written in part, and cannot be completed: its members may lack edges."""
+    if child.relations.parent is not None or not is_flow(child):
+        return False
+    return child.record.state.terminal_outcome is TerminalOutcome.EXPIRED or _is_changed(command, child)
+
+
+def _set_aside(view: View, caller: Subject, child: Subject, name: str) -> None:
+    """Keep it as a call that has failed with other arguments, so that each start of the caller takes the next id."""
+    adopt(view, caller, child)
+    child.relate(name=f"{name} (broke off)", asked=_SET_ASIDE)
+    if not child.is_ended:
+        cancel(view, child, reason="its call broke off, and was repeated with other arguments")
+    settle(view, [child.id])
 
 
 def _next_id(child_id: ExecutionId) -> ExecutionId:

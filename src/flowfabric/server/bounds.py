@@ -18,7 +18,7 @@ from flowfabric.contract.errors import ExecutionNotFound, Forbidden, ScheduleNot
 from flowfabric.contract.execution import ExecutionCreateMany
 from flowfabric.contract.execution_lists import ExecutionCount, ExecutionList
 from flowfabric.contract.execution_reads import ExecutionReadInfo
-from flowfabric.contract.flow import FlowDescribe
+from flowfabric.contract.flow import FlowDescribe, FlowFindId
 from flowfabric.contract.ids import DEFAULT_NAMESPACE, ExecutionId, Lane, Namespace
 from flowfabric.contract.lane import LaneList, LanePage
 from flowfabric.contract.lease import NO_KIND
@@ -143,6 +143,14 @@ class Fence:
         return found
 
 
+def namespace_of(bounds: Bounds) -> str:
+    """Return the namespace that stands for the default one, if there is such."""
+    with suppress(Forbidden):
+        if not bounds.has_namespace(DEFAULT_NAMESPACE):
+            return bounds.chosen or _only(bounds.namespaces, "namespace")
+    return DEFAULT_NAMESPACE
+
+
 def _ids_in(command: Any) -> list[ExecutionId]:
     """Return the runs that a command names. The rules keep any further ones inside of its workflow."""
     return [found for name in ("flow_id", "execution_id") if (found := getattr(command, name, None))]
@@ -159,7 +167,7 @@ def _within(bounds: Bounds, operation: Operation, command: Any) -> Any:
         elif not bounds.has_namespace(named):
             raise _outside(bounds.namespaces, "namespace")
     is_trimmed = operation.name in _LISTS
-    if bounds.tasks:
+    if bounds.tasks and not isinstance(command, FlowFindId):
         if "kind" in fields:
             if command.kind is None and is_trimmed:
                 pass

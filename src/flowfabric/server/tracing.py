@@ -13,6 +13,7 @@ import msgspec
 from flowfabric.contract import ids
 from flowfabric.contract.errors import InvalidInput
 from flowfabric.contract.execution import ExecutionCreate, ExecutionCreateMany
+from flowfabric.contract.flow import FlowCreate
 from flowfabric.telemetry import trace
 
 
@@ -27,7 +28,7 @@ def attach_trace(command: Any, caller: str | None) -> Any:
     A command may name another. A malformed trace of the caller counts as none, because whoever sends the header may
     not know of it.
     """
-    if not isinstance(command, ExecutionCreate | ExecutionCreateMany):
+    if not isinstance(command, ExecutionCreate | ExecutionCreateMany | FlowCreate):
         return command
     try:
         ids.check_traceparent(caller or "")
@@ -35,13 +36,13 @@ def attach_trace(command: Any, caller: str | None) -> Any:
         caller = trace.current_traceparent()
     if caller is None:
         return command
-    if isinstance(command, ExecutionCreate):
+    if not isinstance(command, ExecutionCreateMany):
         return _in_trace(command, caller)
     executions = tuple(_in_trace(item, caller) for item in command.executions)
     return msgspec.structs.replace(command, executions=executions)
 
 
-def _in_trace(command: ExecutionCreate, caller: str) -> ExecutionCreate:
+def _in_trace(command: ExecutionCreate | FlowCreate, caller: str) -> ExecutionCreate | FlowCreate:
     if command.traceparent is not None:
         return command
     return msgspec.structs.replace(command, traceparent=caller)

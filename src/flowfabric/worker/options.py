@@ -119,13 +119,16 @@ def _limit_fields(
 ) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     if quota is not None:
-        fields["quota_ids"] = _names(quota)
+        fields["quota_ids"] = names_in_order(quota)
     if budget is not None:
-        fields["budget_ids"] = _names(budget)
+        fields["budget_ids"] = names_in_order(budget)
     if estimate is not None:
         fields["estimate"] = dict(estimate)
     return fields
 
 
-def _names(values: Names) -> tuple[str, ...]:
-    return (values,) if isinstance(values, str) else tuple(values)
+def names_in_order(values: Names) -> tuple[str, ...]:
+    """Return one name or several. A set is sorted: it has another order in each process, and submits are compared."""
+    if isinstance(values, str):
+        return (values,)
+    return tuple(sorted(values, key=str) if isinstance(values, set | frozenset) else values)

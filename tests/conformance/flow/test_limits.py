@@ -88,3 +88,17 @@ async def test_per_counts_by_the_result_of_another_member(world: World, limited)
     assert await run(world) == ["acme"]
     await world.execution.complete(running)
     assert len(await world.claim(wait_ms=10_000)) == 1
+
+
+async def test_members_have_the_limits_of_all_flows_around_them(world: World) -> None:
+    for name in ("whole", "outer", "inner"):
+        await world.budget.create(budget_id=name, hard={"tokens": 100})
+    members = (
+        member("outer", is_flow=True, policy=policy(budget_ids=("outer",))),
+        member("inner", is_flow=True, within="outer", policy=policy(budget_ids=("inner",))),
+        member("a", within="inner"),
+    )
+    await world.flow.create(flow_kind="f", policy=policy(budget_ids=("whole",)), members=members)
+    await world.advance(0)
+    await world.budget.spend(await world.claim_one(), usage={"tokens": 1})
+    assert [each.used for each in (await world.budget.list()).budgets] == [{"tokens": 1}] * 3

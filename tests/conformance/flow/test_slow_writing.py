@@ -1,0 +1,118 @@
+"""Time passes, or the process dies, between the commits that write a workflow or a call."""
+
+from __future__ import annotations
+
+import pytest
+
+from flowfabric.backends.composed import calling, flow
+from flowfabric.contract import limits
+from flowfabric.contract.errors import FlowAlreadyTerminal, Unavailable
+from flowfabric.contract.policies import TimeoutPolicy
+from tests.conformance.flow.building import flow_id, member, run
+from tests.conformance.world import World, policy
+
+URGENT = policy(timeout_policy=TimeoutPolicy(execution_deadline_ms=1_000))
+MEMBERS = (*(member(name, policy=URGENT) for name in "abcd"), member("last", *"abcd", policy=URGENT))
+COMMITS = [1, 2, 3, 4]
+"""The creation, and three batches of two runs."""
+
+
+def after_commit(monkeypatch, number: int, then) -> None:
+    monkeypatch.setattr(flow, "AT_ONCE", 2)
+    monkeypatch.setattr(flow, "WRITERS", 1)
+    done = []
+
+    def counted(commit):
+        async def counting(*args, **kwargs):
+            done.append(await commit(*args, **kwargs))
+            if len(done) == number:
+                await then()
+            return done[-1]
+
+        return counting
+
+    for module, name in ((flow, "create_held"), (calling, "create_held"), (flow, "_write_some")):
+        monkeypatch.setattr(module, name, counted(getattr(module, name)))
+
+
+async def die() -> None:
+    raise Unavailable("it was killed")
+
+
+async def finish(world: World, whole) -> None:
+    assert sorted(await run(world)) == [each.name for each in MEMBERS]
+    assert (await world.execution.describe(whole)).public_state.value == "completed"
+
+
+@pytest.mark.parametrize("is_call", [False, True])
+@pytest.mark.parametrize("commits", COMMITS[:2])
+async def test_deadlines_of_members_do_not_count_yet(world: World, monkeypatch, commits, is_call) -> None:
+    after_commit(monkeypatch, commits, lambda: world.advance(2_000))
+    if is_call:
+        whole = (await world.flow.call(await world.leased(), name="c", members=MEMBERS)).child_id
+    else:
+        whole = (
+            await world.flow.create(flow_id=await flow_id(world), flow_kind="f", members=MEMBERS)
+        ).flow_id
+    await finish(world, whole)
+
+
+@pytest.mark.parametrize("commits", COMMITS)
+async def test_a_call_goes_on_after_a_long_outage(world: World, monkeypatch, commits) -> None:
+    after_commit(monkeypatch, commits, die)
+    with pytest.raises(Unavailable):
+        await world.flow.call(await world.leased(), name="c", members=MEMBERS)
+    for _ in range(2):
+        await world.advance(limits.FLOW_WRITTEN_WITHIN_MS)
+    await call_to_the_end(world)
+
+
+@pytest.mark.parametrize("before", [MEMBERS[:3], (member("gone"), *MEMBERS)], ids=["fewer", "more"])
+@pytest.mark.parametrize("commits", COMMITS[:3])
+async def test_a_call_goes_on_with_other_items(world: World, monkeypatch, commits, before) -> None:
+    after_commit(monkeypatch, commits, die)
+    caller = await world.leased()
+    with pytest.raises(Unavailable):
+        await world.flow.call(caller, name="c", members=before)
+    await world.lease.release(caller)
+    await call_to_the_end(world)
+
+
+async def call_to_the_end(world: World) -> None:
+    """A later start finds the same call, also when retention would have removed the one that broke off."""
+    caller = await world.claim_one()
+    called = await world.flow.call(caller, name="c", members=MEMBERS)
+    await finish(world, called.child_id)
+    await world.lease.release(caller)
+    await world.advance(30 * 86_400_000)
+    again = await world.flow.call(await world.claim_one(), name="c", members=MEMBERS)
+    assert (again.child_id, again.has_ended, again.is_changed) == (called.child_id, True, False)
+
+
+@pytest.mark.parametrize("later_ms", [2_000, limits.FLOW_WRITTEN_WITHIN_MS])
+@pytest.mark.parametrize("commits", COMMITS)
+async def test_a_submit_is_repeated_under_its_key(world: World, monkeypatch, commits, later_ms) -> None:
+    async def submit():
+        found = await world.flow.find_id(idempotency_key="k")
+        return (await world.flow.create(flow_id=found.flow_id, flow_kind="f", members=MEMBERS)).flow_id
+
+    after_commit(monkeypatch, commits, die)
+    with pytest.raises(Unavailable):
+        await submit()
+    await world.advance(later_ms)
+    whole = await submit()
+    await finish(world, whole)
+    assert await submit() == whole
+
+
+@pytest.mark.parametrize("commits", COMMITS)
+async def test_an_unfinished_workflow_cannot_be_rerun(world: World, monkeypatch, commits) -> None:
+    """Its members may lack their edges, and its key may have gone to the next one."""
+    whole = await flow_id(world)
+    after_commit(monkeypatch, commits, die)
+    with pytest.raises(Unavailable):
+        await world.flow.create(flow_id=whole, flow_kind="f", members=MEMBERS)
+    await world.advance(limits.FLOW_WRITTEN_WITHIN_MS)
+    await world.refused(FlowAlreadyTerminal, world.execution.replay(whole))
+    await world.refused(FlowAlreadyTerminal, world.flow.create(flow_id=whole, flow_kind="f", members=MEMBERS))
+    assert not await run(world)
