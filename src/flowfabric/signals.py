@@ -8,23 +8,36 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import math
 import os
 import signal
 import threading
 from collections.abc import Callable
+from time import monotonic
 from typing import Any, Final
 
 
-def install_signals(on_signal: Callable[[], None]) -> Callable[[], None]:
-    """Call `on_signal()` on SIGTERM and SIGINT in the running loop; return how to undo that."""
+def install_signals(on_signal: Callable[[], None], *, once_within_s: float = 0.5) -> Callable[[], None]:
+    """Call `on_signal()` on SIGTERM and SIGINT in the running loop; return how to undo that.
+
+    SIGTERM counts `once_within_s`: one stop may be sent to all processes, and be passed on by their parent as well.
+    """
     loop = asyncio.get_running_loop()
     # Nothing else tells what the program had this loop call, and other loops than asyncio's do not tell at all.
     of_loop: dict[int, Any] = dict(getattr(loop, "_signal_handlers", {}))
     installed: dict[signal.Signals, Any] = {}
-    for number in (signal.SIGTERM, signal.SIGINT):
+    terminated_at = -math.inf
+
+    def on_terminate() -> None:
+        nonlocal terminated_at
+        if monotonic() >= terminated_at + once_within_s:
+            terminated_at = monotonic()
+            on_signal()
+
+    for number, handler in ((signal.SIGTERM, on_terminate), (signal.SIGINT, on_signal)):
         former = signal.getsignal(number)
         try:
-            loop.add_signal_handler(number, on_signal)
+            loop.add_signal_handler(number, handler)
         except (NotImplementedError, RuntimeError, ValueError):  # not the main thread, or no such support
             continue
         # What a loop sets does nothing by itself: left behind, it would have the signal ignored.

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
+from flowfabric import signals
 from flowfabric.contract.attempt import AttemptList
 from flowfabric.contract.errors import ExecutionNotTerminal
 from flowfabric.contract.execution import ResultCompleted, ResultUnion
@@ -136,15 +137,29 @@ async def test_sigterm_hands_back_what_takes_too_long(tmp_path: Path) -> None:
         assert result.attempt_index == 1
 
 
+async def test_a_sigterm_that_arrives_twice_counts_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """systemd by default signals all processes of a service, and their parent passes the signal on as well."""
+    heard: list[float] = []
+    restore = signals.install_signals(lambda: heard.append(signals.monotonic()))
+    try:
+        for now_s, number in ((1, "SIGTERM"), (1.1, "SIGTERM"), (1.2, "SIGINT"), (2, "SIGTERM")):
+            arrived = asyncio.Event()
+            monkeypatch.setattr(signals, "monotonic", lambda at=now_s, arrived=arrived: arrived.set() or at)
+            signal.raise_signal(signal.Signals[number])
+            await arrived.wait()
+    finally:
+        restore()
+    assert heard == [1, 1.2, 2]
+
+
 async def test_sigint_twice_hurries(tmp_path: Path) -> None:
-    """The second Ctrl-C does not wait for the drain timeout."""
+    """The second Ctrl-C does not wait for the drain timeout, also when a parent passes it on."""
     url = f"sqlite:///{tmp_path}/a.db"
-    async with opened(url) as (rig, _), worker_process(url, "--drain-timeout", "600") as process:
+    async with opened(url) as (rig, _), worker_process(url, "--drain-timeout", "600", "--reload") as process:
         execution_id = await rig.submit(process_app.hold, folder=str(tmp_path))
         await started(tmp_path)
         process.send_signal(signal.SIGINT)
-        await asyncio.sleep(0.1)
-        assert process.returncode is None
+        await logged_event(process, "worker_drains")
         process.send_signal(signal.SIGINT)
         code, logged = await ended(process)
         assert code == 0, logged

@@ -80,7 +80,7 @@ class _Server(uvicorn.Server):
         if not self._signals:
             yield
             return
-        restore = install_signals(self._on_terminate)
+        restore = install_signals(self._on_terminate, once_within_s=0)
         loop = asyncio.get_running_loop()
         # Where the platform or the thread does not allow it, `install_signals` did nothing either.
         with suppress(NotImplementedError, RuntimeError, ValueError):

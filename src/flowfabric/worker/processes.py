@@ -85,7 +85,7 @@ class _Supervisor:
         for child in tuple(self._children):
             if child.returncode is None:
                 self._signalled.add(child.pid)
-                child.send_signal(signal.SIGKILL if self._signals > 2 else signal.SIGTERM)
+                child.send_signal({1: signal.SIGTERM, 2: signal.SIGINT}.get(self._signals, signal.SIGKILL))
         self._notify()
 
     async def run(self) -> int:
