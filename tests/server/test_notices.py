@@ -26,6 +26,8 @@ from flowfabric.contract.notice import ADDRESS_VARIABLE, Notice, NoticeList, Not
 from flowfabric.engine.timers import run_due
 from flowfabric.server.notices import Notices
 from flowfabric.server.settings import ServerSettings
+from flowfabric.testing import embedded
+from flowfabric.worker import Worker
 
 SECRET = "whsec_" + "c2VjcmV0" * 4
 
@@ -89,6 +91,23 @@ async def test_one_server_tells_once_and_repeats_under_the_same_id(tmp_path: Pat
             "nobody.knows"
         ]
     await store.close()
+
+
+@pytest.mark.parametrize("obstacle", ["a paused namespace", "a task of their name"])
+async def test_nothing_that_holds_work_back_holds_notices_back(obstacle: str) -> None:
+    async with embedded() as ff:
+        if obstacle == "a paused namespace":
+            await ff.client.quotas.set("namespace", max_running=1)
+            await ff.client.quotas.pause("namespace", "1d")
+        else:
+            task = flowfabric.App().task(name="notice", requires={"mail"}, budget="none")(lambda: None)
+            await ff.backend.worker.register(Worker(ff.backend, [task]).registration)
+        with receiver() as (address, told):
+            settings = ServerSettings.load({"FF_NOTICE_URL": address, "FF_NOTICE_SECRET": SECRET})
+            await tell(ff.backend.execution, Notice(type="work.stuck", message="m"))
+            await Notices(ff.backend, settings).send()
+        assert len(told) == 1
+        assert not (await ff.backend.maintenance.fsck()).findings
 
 
 @pytest.mark.parametrize("asked", ["1800", "date"])

@@ -102,6 +102,24 @@ async def test_options_of_the_run_and_of_its_surroundings(ff, way) -> None:
 
 
 @app.task
+async def unlimited(ctx: Context, tenant: str = "acme") -> None:
+    await ctx.usage.report(calls=1)
+
+
+@pytest.mark.parametrize("budget", ["of-the-run", "of-the-workflow", "lane:default", "namespace"])
+async def test_a_default_counts_as_its_value_in_each_budget(ff, budget) -> None:
+    await ff.client.budgets.set(budget, {"calls": 2}, per="tenant")
+    task = unlimited.using(budget=budget) if budget == "of-the-run" else unlimited
+    for arguments in ({}, {"tenant": "acme"}, {}):
+        flow = app.workflow("whole", budget=budget if budget == "of-the-workflow" else None)
+        last = await (await ff.submit(flow.add(task, **arguments))).part("unlimited")
+        await ff.advance(seconds=1)
+    spent = await ff.client.budgets.usage(budget, by="value")
+    assert [(each.name, each.used) for each in spent] == [("acme", {"calls": 2})]
+    assert (await ff.client.run(last.id).describe()).waiting.reason == "budget_exhausted"
+
+
+@app.task
 async def nap(ctx: Context, hours: int) -> int:
     await ctx.sleep("nap", hours * 3_600)
     return hours

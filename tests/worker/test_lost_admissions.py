@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from flowfabric import App, Context
-from flowfabric.backends.composed.limits import readmitting
+from flowfabric.backends.composed.limits.admission import Admission
 from flowfabric.contract.budget import BudgetById
 from flowfabric.contract.execution import ExecutionComplete
 from flowfabric.contract.quota import QuotaById
@@ -98,13 +98,13 @@ async def test_a_renewal_takes_the_slot_again_also_past_the_limit(ff: Lab) -> No
 
 async def test_a_lease_that_ends_meanwhile_keeps_no_slot(ff: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     run = await lose_the_admission(ff)
-    read = readmitting._read_input
+    read = Admission.read_input
 
-    async def complete_first(decided, lease):
+    async def complete_first(admission, lease):
         await ff.backend.execution.complete(ExecutionComplete(execution_id=run.id, fence=lease.fence))
-        return await read(decided, lease)
+        return await read(admission, lease)
 
-    monkeypatch.setattr(readmitting, "_read_input", complete_first)
+    monkeypatch.setattr(Admission, "read_input", complete_first)
     monkeypatch.setattr("flowfabric.backends.composed.lease._has_lost", AsyncMock(return_value=False))
     await ff.advance(seconds=1)
     assert (await run.state(), await count_running(ff)) == ("completed", 0)

@@ -33,12 +33,14 @@ from flowfabric.backends.composed.limits.lines import Lines, Spawn
 from flowfabric.backends.deciding import Decider
 from flowfabric.contract import limits
 from flowfabric.contract.errors import FlowFabricError
-from flowfabric.contract.execution import ExecutionReadContext
+from flowfabric.contract.execution import ExecutionReadContext, ExecutionSnapshot
 from flowfabric.contract.gates import GATE
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.lease import NO_KIND, Lease, LeaseClaim, LeasesClaimed
-from flowfabric.contract.limit import Held, Need, with_readable
+from flowfabric.contract.limit import Held, Need, only_readable
 from flowfabric.contract.merged import without_parts
+from flowfabric.contract.payloads import Payload
+from flowfabric.contract.relations import MERGED_TAG
 from flowfabric.contract.transient import suppress_refusal
 from flowfabric.deadlines import within
 from flowfabric.rules import admission as rules, limit_lines
@@ -179,7 +181,7 @@ class Admission:
         """Admit the leases of a claim. If the claim is cancelled meanwhile, finish that and hand them back."""
         worker, most = command.worker_instance, command.max_tasks
         is_known = time.monotonic() < self.implied.fresh_until and not any(
-            map(self.implied.needs_results, leases)
+            map(self.implied.needs_reading, leases)
         )
         pending = self._submit(leases, worker, most, leases) if is_known else None
         finishing: asyncio.Task[tuple[Lease, ...]] | None = None
@@ -211,18 +213,26 @@ class Admission:
         if leases and time.monotonic() >= self.implied.fresh_until:
             await self.refresh()
         counted = leases
-        if any(map(self.implied.needs_results, leases)):
-            counted = await asyncio.gather(*map(self._with_results, leases))
+        if any(map(self.implied.needs_reading, leases)):
+            counted = await asyncio.gather(*map(self._with_arguments, leases))
         return await self._finish(self._submit(leases, worker, most, counted))
 
-    async def _with_results(self, lease: Lease) -> Lease:
-        """Return a lease with the arguments that it gets from other members, if `per` may count by them."""
-        if self.implied.needs_results(lease):
-            with suppress_refusal():  # its worker meets the same, and fails the run
-                read = ExecutionReadContext(execution_id=lease.execution_id, in_parts=True)
-                merged = without_parts((await self._decided.stores["execution"].read_context(read)).input)
-                return replace(lease, input=with_readable(lease.input, merged))
+    async def _with_arguments(self, lease: Lease) -> Lease:
+        """Read the arguments that a lease lacks, if `per` may count by them."""
+        if self.implied.needs_reading(lease):
+            await self.implied.read_defaults(self._decided.stores["worker"], lease.namespace, lease.kind)
+            if MERGED_TAG in lease.tags:
+                with suppress_refusal():  # its worker meets the same, and fails the run
+                    return replace(lease, input=await self.read_input(lease))
         return lease
+
+    async def read_input(self, run: Lease | ExecutionSnapshot) -> Payload:
+        """Read a run's input as limits see it."""
+        stores = self._decided.stores
+        await self.implied.read_defaults(stores["worker"], run.namespace, run.kind)
+        read = ExecutionReadContext(execution_id=run.execution_id, in_parts=True)
+        payload = without_parts((await stores["execution"].read_context(read)).input)
+        return self.implied.input_of(run.kind, only_readable(payload) if MERGED_TAG in run.tags else payload)
 
     def _submit(self, leases: Sequence[Lease], worker: str, most: int, counted: Sequence[Lease]) -> _Pending:
         """`counted` are the same leases, with their inputs as limits see them."""

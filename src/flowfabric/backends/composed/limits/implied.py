@@ -14,8 +14,10 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from flowfabric.backends.composed.limits.book import SharedBook
+from flowfabric.backends.composed.limits.defaults import defaults_of
 from flowfabric.contract import gates
-from flowfabric.contract.errors import ExecutionNotFound, FlowFabricError
+from flowfabric.contract.errors import ExecutionNotFound, FlowFabricError, TaskNotFound
+from flowfabric.contract.ids import Kind, Namespace
 from flowfabric.contract.lease import Lease
 from flowfabric.contract.limit import (
     INDEX_KEY,
@@ -34,6 +36,7 @@ from flowfabric.contract.limit import (
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.policies import ExecutionPolicy
 from flowfabric.contract.relations import MERGED_TAG, UNDOES_TAG
+from flowfabric.contract.worker import TaskRead, WorkerStore
 from flowfabric.deadlines import within
 from flowfabric.rules.admission import Admit
 from flowfabric.rules.limit_book import Index
@@ -59,6 +62,14 @@ class _Terms(NamedTuple):
     estimate: Amounts
 
 
+class _Defaults(NamedTuple):
+    values: Mapping[str, str]
+    fresh_until: float
+
+
+_UNREAD: Final = _Defaults({}, -math.inf)
+
+
 class ImpliedLimits:
     """The implied limits of one namespace; false if there are none."""
 
@@ -67,6 +78,7 @@ class ImpliedLimits:
         self._by_lane: dict[str, list[Need]] = {}
         self._lane_by_gate: dict[str, str] = {}
         self._tasks: dict[str, TaskLimits] = {}
+        self._defaults: Final[dict[str, _Defaults]] = {}
         self._per: Final[dict[str, str]] = {}
         """The `per` arguments of the limits seen so far."""
         self._terms: Final[dict[tuple[str, str, bool], _Terms]] = {}
@@ -153,12 +165,32 @@ class ImpliedLimits:
             estimate=terms.estimate,
         )
 
-    def needs_results(self, lease: Lease) -> bool:
-        """Say whether a limit may count a run by an argument that is the result of another run."""
-        run = self.run_of(lease, "") if MERGED_TAG in lease.tags else None
+    def needs_reading(self, lease: Lease) -> bool:
+        """Say whether a limit may count a run by an argument that its lease lacks: a default, or another's result."""
+        run = self.run_of(lease, "") if MERGED_TAG in lease.tags or self._lacks_defaults(lease.kind) else None
         if run is None:
             return False
         return bool(run.quota and run.quota.per) or any(need.limit.startswith("b") for need in run.needs)
+
+    def _lacks_defaults(self, kind: Kind) -> bool:
+        return kind not in self._tasks and time.monotonic() >= self._defaults.get(kind, _UNREAD).fresh_until
+
+    async def read_defaults(self, workers: WorkerStore, namespace: Namespace, kind: Kind) -> None:
+        """Read the default arguments of a task without limits of its own; the book has those of the others."""
+        if not self._lacks_defaults(kind):
+            return
+        known, fresh_for_s = self._defaults.get(kind), FRESH_FOR_S
+        try:
+            async with within(READ_WITHIN_S if known else None):
+                task = await workers.read_task(TaskRead(namespace=namespace, kind=kind))
+            values = defaults_of(task.input_schema)
+        except TaskNotFound:
+            values = {}
+        except (FlowFabricError, TimeoutError):  # on a cluster, tasks may be on another server than the book
+            if known is None:
+                raise
+            values, fresh_for_s = known.values, AWAY_S
+        self._defaults[kind] = _Defaults(values, time.monotonic() + fresh_for_s)
 
     def _terms_of(self, lease: Lease, payload: Payload) -> _Terms:
         policy = self.policy_of(lease.kind, lease.policy, lease.tags)
@@ -188,7 +220,7 @@ class ImpliedLimits:
     def input_of(self, kind: str, payload: Payload) -> Payload:
         """Add the task's default arguments to an input."""
         own = self._tasks.get(kind)
-        return with_defaults(payload, own.defaults) if own is not None else payload
+        return with_defaults(payload, own.defaults if own else self._defaults.get(kind, _UNREAD).values)
 
     def added_to(self, needs: tuple[Need, ...], lane: str) -> tuple[Need, ...]:
         """Add the limits of a lane and of the namespace."""

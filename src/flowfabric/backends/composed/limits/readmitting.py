@@ -8,13 +8,10 @@ from msgspec.structs import replace
 
 from flowfabric.backends.composed.engine import Engine
 from flowfabric.contract.errors import FlowFabricError
-from flowfabric.contract.execution import ExecutionReadContext, Loaded
+from flowfabric.contract.execution import Loaded
 from flowfabric.contract.ids import ExecutionId
-from flowfabric.contract.lease import Lease
-from flowfabric.contract.limit import Holder, with_readable
-from flowfabric.contract.merged import without_parts
-from flowfabric.contract.payloads import Fence, Payload
-from flowfabric.contract.relations import MERGED_TAG
+from flowfabric.contract.limit import Holder
+from flowfabric.contract.payloads import Fence
 from flowfabric.contract.schedule import NO_INPUT
 from flowfabric.rules import admission as rules
 from flowfabric.rules.lease import view
@@ -45,7 +42,7 @@ async def readmit(decided: Engine, execution_id: ExecutionId, fence: Fence, seen
     admission = decided.admissions.of(lease.namespace)
     if record is None or admission.implied.run_of(lease, "") is None:
         return False
-    lease = replace(lease, input=await _read_input(decided, lease))
+    lease = replace(lease, input=await admission.read_input(lease))
     run = admission.implied.run_of(lease, record.worker_instance)
     if not (
         run
@@ -56,9 +53,3 @@ async def readmit(decided: Engine, execution_id: ExecutionId, fence: Fence, seen
     if live is None or live[0] != run.lease_epoch:  # its release may have come first
         admission.release(rules.Release(execution_id, run.lease_epoch, run.needs))
     return True
-
-
-async def _read_input(decided: Engine, lease: Lease) -> Payload:
-    read = ExecutionReadContext(execution_id=lease.execution_id, in_parts=True)
-    payload = (await decided.stores["execution"].read_context(read)).input
-    return with_readable(payload, without_parts(payload)) if MERGED_TAG in lease.tags else payload
