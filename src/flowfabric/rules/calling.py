@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from flowfabric.contract import limits
 from flowfabric.contract.documents import DocumentKind
-from flowfabric.contract.errors import LeaseRevoked, Unavailable
+from flowfabric.contract.errors import ExecutionNotFound, LeaseRevoked, Unavailable
 from flowfabric.contract.flow import FlowCall, FlowCalled
 from flowfabric.contract.flow_graph import call_id, digest_of, member_id, namings
 from flowfabric.contract.ids import ExecutionId
@@ -65,7 +65,9 @@ def calling(view: View, command: FlowCall) -> tuple[Subject, str]:
 def call(view: View, command: FlowCall, child_id: ExecutionId, parts: Sequence[Part]) -> FlowCalled:
     """Start the called run, once all of it is written but these parts."""
     caller, waitpoint = calling(view, command)
-    child = view.the(child_id)
+    child = view.get(child_id)
+    if child is None:
+        raise ExecutionNotFound(execution_id=child_id)
     revive(view, child)
     if child.relations.asked == _SET_ASIDE or _has_broken_off(command, child):
         raise Unavailable("an earlier try of the call has just expired")
