@@ -55,3 +55,15 @@ async def test_limits(site: Site, page: Page) -> None:
         await page.evaluate("document.documentElement.scrollWidth - document.documentElement.clientWidth")
         == 0
     )
+
+
+async def test_a_budget_for_each_tenant(own_site: Site, page: Page) -> None:
+    """The sum of all tenants is not measured against the limit of one."""
+    await own_site.ff.budgets.set("ink", {"ml": 9}, per="tenant")
+    for tenant in ("acme", "zeta"):
+        await own_site.ff.budgets.report("ink", {"ml": 6}, value=tenant)
+    await page.goto(own_site.at("limits/ink"))
+    await expect(page.get_by_role("main")).to_contain_text("12 in all, 9 for each tenant")
+    assert await page.locator(".meter, .burn .limit").count() == 0
+    await page.get_by_role("link", name="Value of tenant").click()
+    await expect(page.get_by_role("row").filter(has_text="zeta")).to_contain_text("6")

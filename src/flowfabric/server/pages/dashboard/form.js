@@ -30,14 +30,19 @@ function blank(type, types, depth = 0) {
 /** What a task could be given: its required arguments, with nothing in them yet. */
 export const exampleOf = ({ properties, required, types }) => Object.fromEntries(required.map((name) => [name, blank(typeOf(properties[name], types), types)]));
 
-/** The arguments of a task with their values: `{ name, type, value, isMissing }`. Without a task they are those of `input`. */
-function argumentsOf(task, input) {
-  if (!task) return Object.entries(input ?? {}).map(([name, value]) => ({ name, type: {}, value }));
-  return Object.entries(task.properties).map(([name, schema]) => {
+/**
+ * The arguments of a task with their values: `{ name, type, value, isMissing }`, and those of `input` if it takes any.
+ * The value is undefined for a default that JSON cannot show.
+ */
+function argumentsOf(task, input = {}) {
+  const named = Object.entries(task?.properties ?? {}).map(([name, schema]) => {
     const type = typeOf(schema, task.types);
-    const isGiven = Object.hasOwn(input ?? {}, name);
-    return { name, type, value: isGiven ? input[name] : blank(type, task.types), isMissing: !isGiven && task.required.includes(name) };
+    if (Object.hasOwn(input, name)) return { name, type, value: input[name] };
+    const isMissing = task.required.includes(name);
+    return { name, type, value: isMissing ? blank(type, task.types) : type.default, isMissing };
   });
+  const more = Object.entries(input).filter(([name]) => !task || (task.takesMore && !Object.hasOwn(task.properties, name)));
+  return [...named, ...more.map(([name, value]) => ({ name, type: {}, value }))];
 }
 
 const isLongNumber = (value) => Boolean(JSON.isRawJSON?.(value));
@@ -45,6 +50,7 @@ const isNumber = (value) => typeof value === "number" || isLongNumber(value);
 
 /** The control that fits a type and the value that is there; a value of another type is shown as JSON. */
 function control({ type, value, isMissing }, shared) {
+  if (value === undefined) return h("input.code", { ...shared, "data-as": "unset", placeholder: "JSON, or empty for the default", autocomplete: "off" });
   const { isNullable, enum: options } = type;
   const has = (...names) => names.includes(type.type) && (value === null ? isNullable : true);
   if (options?.some((one) => one === value) || (options && value === null && isNullable)) {
@@ -69,6 +75,7 @@ const READ = {
   text: ({ value }) => value,
   optional: ({ value }) => value || null,
   json: ({ value }) => parse(value),
+  unset: ({ value }) => (value.trim() ? parse(value) : undefined),
   // As it was typed, since long numbers are more than JavaScript can count.
   number: ({ value }) => (/^-?\d+$/.test(value) ? parse(value.replace(/^(-?)0+(?=\d)/, "$1")) : value === "" ? null : Number(value)),
   boolean: ({ checked }) => checked,
@@ -116,9 +123,9 @@ export function inputFields(data, { memory, draw }) {
   const task = data.task?.properties ? data.task : null;
   const isObject = input?.constructor === Object;
   const found = isObject || input === undefined ? argumentsOf(task, input) : [];
-  if (task && !found.length && (input === undefined || isObject)) return h("p.about", "It takes no input.");
+  if (task && !task.takesMore && !found.length && (input === undefined || isObject)) return h("p.about", "It takes no input.");
   const isWhole = memory.isWhole || !found.length;
-  const unknown = task && isObject ? Object.keys(input).filter((name) => !Object.hasOwn(task.properties, name)) : [];
+  const unknown = isObject ? Object.keys(input).filter((name) => !found.some((each) => each.name === name)) : [];
   const toggle = ({ target }) => {
     try {
       data.input = inputFrom(target.form);
