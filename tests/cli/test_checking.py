@@ -267,3 +267,25 @@ async def test_runs_behind_many_others_are_found(monkeypatch: pytest.MonkeyPatch
             await ff.client.submit(kind)
         places = await checking._waiting(Mock(), ff.client, None, 1)
     assert {place.kind: place.runs for place in places} == {"rare": 1, "common": 30}
+
+
+def test_a_backlog_does_not_hide_runs_that_have_begun(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They are older than new runs, and only they have steps."""
+    url = f"sqlite:///{tmp_path}/shop.db"
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "backlog.py").write_text(APP)
+    (tmp_path / "after_backlog.py").write_text(APP.replace('step("first"', 'step("other"'))
+
+    async def pile_up(app) -> None:
+        async with embedded(url=url) as ff:
+            async with Worker(ff.backend, app):
+                await ff.client.submit("rest", days=1)
+                await ff.advance(hours=1)
+            await ff.advance(days=1)
+            await ff.client.submit_many("rest", [{"days": 1}] * 3)
+
+    asyncio.run(pile_up(load_app("backlog.py")))
+    done = flowfabric("check", "after_backlog.py", "--store", url, "--newest", "2", "--json", cwd=tmp_path)
+    assert (done.returncode, [place["runs"] for place in json.loads(done.stdout)["places"]]) == (1, [3, 1])

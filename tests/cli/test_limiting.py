@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from flowfabric import connect_sync
 from flowfabric.cli.describing import at_limit
 from flowfabric.contract.limit import Held
 from flowfabric.contract.limit_words import describe_hold
@@ -91,3 +92,15 @@ def test_amounts_of_derived_commands(running: Dev) -> None:
     status = answer("budget", "describe", "derived", cwd=running.folder)
     assert (status["hard"], status["used"]) == ({"tokens": 5}, {"tokens": 2})
     answer("budget", "delete", "derived", cwd=running.folder)
+
+
+def test_usage_says_when_it_is_cut(tmp_path) -> None:
+    url = f"sqlite:///{tmp_path}/store.db"
+    with connect_sync(url) as ff:
+        ff.budgets.set("ink", {"ml": 9}, per="tenant")
+        for tenant in ("acme", "zeta"):
+            ff.budgets.report("ink", {"ml": 1}, value=tenant)
+    usage = ("budget", "usage", "ink", "--by", "value", "--store", url, "--limit")
+    cut, whole = (flowfabric(*usage, limit, cwd=tmp_path) for limit in "13")
+    assert "zeta" not in cut.stdout and "may be more" in cut.stderr
+    assert "zeta" in whole.stdout and not whole.stderr

@@ -23,6 +23,7 @@ def test_change_all_that_match(running: Dev) -> None:
     for _ in range(3):
         answer("submit", "many-nobody", "--lane", "many", cwd=folder)
     assert answer("cancel", "--lane", "many", "--dry-run", cwd=folder) == {"matched": 3}
+    assert answer("cancel", "--lane", "many", "--namespace", "other", cwd=folder)["changed"] == 0
     assert answer("priority", "7", "--lane", "many", cwd=folder) == {"changed": 3, "refused": {}}
     assert "3 runs changed" in flowfabric("cancel", "--kind", "many-nobody", cwd=folder).stdout
     listed = answer(
@@ -63,7 +64,14 @@ def test_options_hold_for_named_runs(running: Dev, command: tuple[str, ...]) -> 
     before = listed()
     assert answer(*command, run, "--dry-run", cwd=folder) == {"matched": 1}
     assert flowfabric(*command, UNKNOWN, "--dry-run", cwd=folder).returncode != 0
-    for excluding in ("--state=failed", "--queue=other", "--task=other", "--tag=app.x", "--since=2100-01-01"):
+    for excluding in (
+        "--state=failed",
+        "--queue=other",
+        "--task=other",
+        "--namespace=other",
+        "--tag=app.x",
+        "--since=2100-01-01",
+    ):
         assert answer(*command, run, excluding, cwd=folder) == {"matched": 0}
     assert listed() == before
     assert answer(*command, run, "--queue", "named", cwd=folder)["execution_id"] == run

@@ -22,6 +22,7 @@ from flowfabric.contract.budget import (
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.ids import Namespace
 from flowfabric.contract.limit import OnHardLimit
+from flowfabric.contract.limits import PAGE_DEFAULT, PAGE_MAX
 
 BudgetName = Annotated[str, argument("BUDGET", "The budget's name.")]
 Hard = Annotated[
@@ -201,13 +202,14 @@ async def usage(
     budget: BudgetName,
     by: Annotated[str, option("--by", "run, spender, task, value or time.")] = "run",
     namespace: Tenant = "default",
+    limit: Annotated[int, option("--limit -n", "How many at most.", min=1, max=PAGE_MAX)] = PAGE_DEFAULT,
 ) -> None:
     """Show what was spent from a budget in this period, and by which runs."""
     by = {"execution": "run", "kind": "task"}.get(by, by)
     if by not in ("run", "spender", "task", "value", "time"):
         raise Misuse(f"--by is run, spender, task, value or time, not {by}")
     field: Any = {"run": "execution", "task": "kind"}.get(by, by)
-    command = BudgetListUsage(budget_id=budget, namespace=Namespace(namespace), by=field)
+    command = BudgetListUsage(budget_id=budget, namespace=Namespace(namespace), by=field, most=limit)
     page = await (await session.client()).stores.budget.list_usage(command)
     session.show_table(
         page,
@@ -223,6 +225,8 @@ async def usage(
         ],
         empty="nobody has spent anything",
     )
+    if len(page.spent) == limit:
+        output.note(f"these are the first {limit:,}, and there may be more: --limit takes up to {PAGE_MAX:,}")
 
 
 async def delete(session: Session, budget: BudgetName, namespace: Tenant = "default") -> None:

@@ -13,7 +13,7 @@ import typer
 from flowfabric.cli import exits, output
 from flowfabric.cli.command import Session
 from flowfabric.cli.identify import naming, resolve, short
-from flowfabric.cli.listing import public_state, read_since
+from flowfabric.cli.listing import NamespaceName, public_state, read_since
 from flowfabric.cli.options import Yes, argument, one_tag, option
 from flowfabric.contract import limits
 from flowfabric.contract.errors import (
@@ -58,12 +58,15 @@ async def cancel(
     since: Since = None,
     dry_run: DryRun = False,
     yes: Yes = False,
+    namespace: NamespaceName = None,
 ) -> int | None:
     """Cancel runs, also those that have begun: their workers are told within one lease renewal.
 
     Name them, or filter by state, queue, task or tag to cancel all that match.
     """
-    filters = await _filters(session, state, since, lane=lane, kind=kind, tag=one_tag(tag))
+    filters = await _filters(
+        session, state, since, lane=lane, kind=kind, tag=one_tag(tag), namespace=namespace
+    )
     if not execution_ids:
         await _change_matching(session, "cancel", filters, dry_run=dry_run, yes=yes, reason=reason)
         return None
@@ -100,9 +103,12 @@ async def rerun(
     ] = "",
     dry_run: DryRun = False,
     yes: Yes = False,
+    namespace: NamespaceName = None,
 ) -> None:
     """Run finished runs again, under the same id; with filters, all that match and did not succeed."""
-    filters = await _filters(session, state, since, lane=lane, kind=kind, tag=one_tag(tag), category=category)
+    filters = await _filters(
+        session, state, since, lane=lane, kind=kind, tag=one_tag(tag), namespace=namespace, category=category
+    )
     if execution_id is None:
         if from_step:
             raise Misuse("--from names a step of one run", next="name the run, too")
@@ -139,9 +145,12 @@ async def priority(
     since: Since = None,
     dry_run: DryRun = False,
     yes: Yes = False,
+    namespace: NamespaceName = None,
 ) -> None:
     """Change the priority of runs that have not ended: name them, or filter to change all that match."""
-    filters = await _filters(session, state, since, lane=lane, kind=kind, tag=one_tag(tag))
+    filters = await _filters(
+        session, state, since, lane=lane, kind=kind, tag=one_tag(tag), namespace=namespace
+    )
     if not execution_ids:
         await _change_matching(
             session, "change_priority", filters, dry_run=dry_run, yes=yes, priority=priority
@@ -209,7 +218,7 @@ async def _change_matching(
     **fields: Any,
 ) -> None:
     """Count the matching runs, ask at a terminal, then change them page by page."""
-    if all(value == "" for value in filters.values()):
+    if all(value == "" or name == "namespace" for name, value in filters.items()):
         verb = session.command.rpartition(" ")[2]
         value = f" {fields['priority']}" if "priority" in fields else ""
         raise Misuse(

@@ -55,6 +55,11 @@ async def watch(
     if not session.as_json:
         output.note("watching; Ctrl-C ends it")
     async for change in changes:
+        if changes.missed:
+            output.note(
+                "some changes before this one are gone: `flowfabric list` shows the runs as they are now"
+            )
+            changes.missed = False
         if session.as_json:
             output.document({"cursor": changes.cursor, "change": change})
             continue

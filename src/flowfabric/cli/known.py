@@ -31,9 +31,9 @@ async def read_lanes(client: Client) -> set[str]:
     return {DEFAULT_LANE, *used, *(lane for worker in workers for lane in worker.lanes)}
 
 
-async def read_workers(client: Client, namespace: str) -> list[WorkerInfo]:
+async def read_workers(client: Client, namespace: str, *, with_leases: bool = False) -> list[WorkerInfo]:
     """Return the registered workers of a namespace."""
-    query = WorkerList(namespace=Namespace(namespace))
+    query = WorkerList(namespace=Namespace(namespace), without_leases=not with_leases)
     return [info async for page in pages(client.stores.worker.list, query) for info in page.workers]
 
 

@@ -22,7 +22,7 @@ async def list_(session: Session, namespace: NamespaceName = "default") -> None:
 
     STUCK counts tasks that were told to stop and run on; the worker's log names them.
     """
-    found = await known.read_workers(await session.client(), namespace)
+    found = await known.read_workers(await session.client(), namespace, with_leases=True)
     now_ms = time.time_ns() // 1_000_000
     session.show_table(
         {"workers": found, "next_cursor": None},
