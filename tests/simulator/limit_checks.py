@@ -48,7 +48,9 @@ def _quotas_of(outcome: Outcome, history: History, note: Any) -> set[str]:
     """Return the quotas of a start: its task's, and the named one of any run above it."""
     gated = {each.run for each in history.notes["submitted"] if each.quota}
     above = [each.info for each in outcome.lineage(note.run)]
-    has_gate = any(info.kind == "gated" or info.execution_id in gated for info in above)
+    has_gate = any(
+        info.kind == "gated" or info.execution_id in gated or tasks.GATED_TAG in info.tags for info in above
+    )
     return {f"kind:{note.kind}", *["gate"] * has_gate}
 
 

@@ -33,6 +33,8 @@ from tests.simulator.history import Fault, History
 from tests.simulator.loop import PROCESS, Thread, blocking, now, pause
 from tests.simulator.machine import Machine
 
+GATED_TAG = "app.gated"
+"""Marks the members of a called workflow that has the quota `gate`."""
 MAX_RUNNING = {"capped": 2, "tenant": 1, "gated": 2, "threaded": 3}
 RATE, RATE_WINDOW_S = 2, 5
 BUDGET, ESTIMATE = 30, 4
@@ -448,13 +450,17 @@ class Interpreter(Cooperating):
                 case "race":
                     return await _result(ctx.race(tasks, plan=plans[0]))
                 case "workflow":
-                    flow = app(self.version).workflow("workflow")
+                    flow = app(self.version).workflow("workflow", quota="gate" if len(plans) > 2 else None)
+                    task = task.using(tags={GATED_TAG: "1"} if flow.policy else None)
                     parts = [flow.add(task, plan=each) for each in plans]
                     joined = (
                         flow.first(parts).result if item.get("first") else [part.result for part in parts]
                     )
                     plan = [_give("input", joined)]
-                    last = flow.add(app(self.version).tasks["simple"].using(name="last"), plan=plan)
+                    last = flow.add(
+                        app(self.version).tasks["simple"].using(name="last", tags=task.options.tags),
+                        plan=plan,
+                    )
                     return await _result(ctx.call(last))
                 case "submit":
                     run = await _result(ctx.submit(task, plan=plans[0]))
