@@ -30,20 +30,24 @@ def build_input(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> d
     whole = {"args": args, "kwargs": kwargs}
     if not _is_counted(task):
         return whole
-    parameters = _parameters(task)
-    kinds = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
-    positional = [each.name for each in parameters if each.kind in kinds]
-    values = dict(zip(positional, args, strict=False)) | dict(kwargs)
-    names = [each.name for each in parameters if _has_own_name(each) and each.name in values]
+    values = dict(zip(_positional(task), args, strict=False)) | dict(kwargs)
+    names = [each.name for each in _parameters(task) if _has_own_name(each) and each.name in values]
     per = options_of(task).get("per")
     return whole | {name: values[name] for name in names if name == per or _is_short(values[name])}
 
 
-def split_input(whole: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
-    """Return positional and keyword arguments. Schedules and the command line submit by name alone."""
-    if "args" in whole or "kwargs" in whole:
-        return list(whole.get("args", ())), dict(whole.get("kwargs", {}))
-    return [], dict(whole)
+def split_input(task: Task, whole: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+    """Return positional and keyword arguments. Schedules and the command line submit by name alone.
+
+    The dashboard's form sends `args` and `kwargs` beside all names, with null for an empty field.
+    """
+    if "args" not in whole and "kwargs" not in whole:
+        return [], dict(whole)
+    args = list(whole.get("args", ()))
+    named = {name: value for name, value in whole.items() if name not in _TAKEN and value is not None}
+    for name in _positional(task)[: len(args)] if named else ():
+        named.pop(name, None)
+    return args, named | dict(whole.get("kwargs", {}))
 
 
 def options_of(task: Task) -> Mapping[str, Any]:
@@ -58,6 +62,11 @@ def _is_counted(task: Task) -> bool:
 def _parameters(task: Task) -> list[Parameter]:
     found = list(signature_of(task.func).parameters.values())
     return found[1:] if task.takes_context else found
+
+
+def _positional(task: Task) -> list[str]:
+    kinds = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+    return [each.name for each in _parameters(task) if each.kind in kinds]
 
 
 def _has_own_name(parameter: Parameter) -> bool:

@@ -24,7 +24,7 @@ PRIORITY_DEFAULT: Final = 100
 
 def result_of(task: Task, run_id: str, whole: Mapping[str, Any], **more: Any) -> TaskResult:
     """Make a result of a run with this input. Times that are left out have not come yet."""
-    args, kwargs = split_input(whole)
+    args, kwargs = split_input(task, whole)
     empty = {"enqueued_at": None, "started_at": None, "last_attempted_at": None, "finished_at": None}
     fields: dict[str, Any] = {**empty, "errors": [], "worker_ids": [], **more}
     return TaskResult(task=task, id=run_id, backend=task.backend, args=args, kwargs=kwargs, **fields)

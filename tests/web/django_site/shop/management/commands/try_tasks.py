@@ -130,6 +130,8 @@ class Command(BaseCommand):
             wait_until_held(client.run(held.id))
         by_name = client.submit(tasks.bill.module_path, order=5, customer="other")
         assert ended(tasks.bill, by_name.id).return_value[:2] == [5, "other"]
+        by_form = client.submit(tasks.bill.module_path, args=[6], kwargs={}, order=None, customer="typed")
+        assert ended(tasks.bill, by_form.id).return_value[:2] == [6, "typed"]
         client.budgets.set("tokens", {"tokens": 10}, per="customer")
         for customer in (1, 2):
             ended(tasks.summarize, tasks.summarize.enqueue(customer, "long " * 100).id)
