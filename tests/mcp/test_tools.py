@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-import pytest
 from mcp import Client
 from mcp.client.stdio import StdioServerParameters
 
@@ -35,12 +34,12 @@ async def refund(ctx: Context, cents: int) -> str:
 
 
 @asynccontextmanager
-async def assistant(scopes: str) -> AsyncIterator[tuple[Client, Rig]]:
+async def assistant(scopes: str, **more: str) -> AsyncIterator[tuple[Client, Rig]]:
     """Connect an assistant whose token has these scopes, to a server with a worker."""
     async with opened() as (rig, backend), Worker(backend, app):
         settings = ServerSettings.load({"FF_API_TOKEN": f"robot:{scopes}:{SECRET}"}, listen="127.0.0.1:0")
         async with listening(backend, settings) as (server, _):
-            variables = environment({"FLOWFABRIC_URL": server.url, "FLOWFABRIC_TOKEN": SECRET})
+            variables = environment({"FLOWFABRIC_URL": server.url, "FLOWFABRIC_TOKEN": SECRET, **more})
             program = StdioServerParameters(
                 command=sys.executable, args=["-m", "flowfabric", "mcp"], env=variables
             )
@@ -95,13 +94,13 @@ def test_tools_take_little_context_and_only_what_a_token_allows() -> None:
     ]
     assert len(json.dumps(shown)) < 10_000
     assert [tool.name for tool in tools({Scope.APPROVE})] == ["signal_decide"]
+    assert not any(tool.annotations.idempotent_hint for tool in tools({Scope.SUBMIT}))
     for name, fields in FIELDS.items():
         assert set(fields) <= set(OPERATIONS[name].command.__struct_fields__)
 
 
-@pytest.mark.parametrize("scope", ["work"])
-async def test_a_token_without_a_use_here_gets_no_tools(scope: str) -> None:
+async def test_a_token_without_a_use_here_gets_no_tools(tmp_path) -> None:
     """Whatever it asks for is refused by the server as well."""
-    async with assistant(scope) as (client, _):
+    async with assistant("work", FLOWFABRIC_PAYLOADS=str(tmp_path)) as (client, _):
         assert not (await client.list_tools()).tools
         assert (await call(client, "execution_count"))["error"]["code"] == "forbidden"

@@ -30,6 +30,7 @@ from flowfabric.contract.manifest import Kind, Repeatable, Scope
 from flowfabric.contract.operations import OPERATIONS, Operation
 from flowfabric.contract.values import command_of, route_of
 from flowfabric.mcp.schemas import inline_references
+from flowfabric.payloads.settings import without_codec
 from flowfabric.server import openapi
 from flowfabric.version import VERSION
 
@@ -92,7 +93,7 @@ def _tool(operation: Operation, fields: tuple[str, ...], item: Json, schemas: Js
         annotations=ToolAnnotations(
             read_only_hint=operation.kind is Kind.READ,
             destructive_hint=operation.scope is Scope.OPERATE,
-            idempotent_hint=operation.repeatable is not Repeatable.NO,
+            idempotent_hint=operation.repeatable not in (Repeatable.NO, Repeatable.ID),  # keys are optional
             open_world_hint=False,
         ),
     )
@@ -133,7 +134,7 @@ async def serve(client: Client) -> None:
     """Serve one assistant until it leaves."""
 
     async def list_tools(_: ServerRequestContext[Any], __: PaginatedRequestParams | None) -> ListToolsResult:
-        stores = client.stores
+        stores = without_codec(client.stores)
         allows = await stores.allows() if isinstance(stores, HttpStores) else frozenset(Scope)
         return ListToolsResult(tools=tools(allows))
 
