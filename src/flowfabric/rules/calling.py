@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import chain
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from flowfabric.contract import limits
 from flowfabric.contract.documents import DocumentKind
-from flowfabric.contract.errors import ExecutionNotFound, LeaseRevoked, Unavailable
+from flowfabric.contract.errors import ExecutionNotFound, IdempotencyConflict, LeaseRevoked
 from flowfabric.contract.flow import FlowCall, FlowCalled
 from flowfabric.contract.flow_graph import call_id, digest_of, member_id, namings
 from flowfabric.contract.ids import ExecutionId
@@ -17,13 +17,10 @@ from flowfabric.contract.states import TerminalOutcome
 from flowfabric.rules import fencing
 from flowfabric.rules.decision import Loaded
 from flowfabric.rules.due_between import is_flow, is_halted
-from flowfabric.rules.flow import adopt, revive, write
+from flowfabric.rules.flow import SET_ASIDE, adopt, revive, write
 from flowfabric.rules.planning import Part
 from flowfabric.rules.settling import cancel, judge, reopen, settle
 from flowfabric.rules.view import EarlyDecision, Subject, View
-
-_SET_ASIDE: Final = "-"
-"""A digest that no arguments have."""
 
 
 class NewCall(NamedTuple):
@@ -49,6 +46,18 @@ def look_up(view: View, command: FlowCall) -> FlowCalled | NewCall:
     return known if isinstance(known, FlowCalled) else NewCall(caller.loaded, known, view.now_ms)
 
 
+def make_way(view: View, command: FlowCall, taken: ExecutionId) -> FlowCalled | NewCall:
+    """Look up a call again whose id is taken by an earlier try with other arguments or tasks."""
+    caller, _ = calling(view, command)
+    left = view.get(taken)
+    if left is None:
+        raise IdempotencyConflict(execution_id=taken)
+    if left.relations.parent is None:
+        _set_aside(view, caller, left, command.name)
+    known = recall(view, command, taken)
+    return known if isinstance(known, FlowCalled) else NewCall(caller.loaded, known, view.now_ms)
+
+
 def calling(view: View, command: FlowCall) -> tuple[Subject, str]:
     """Return the caller, and the waitpoint that is signalled at the end of the call."""
     caller = view.the(command.execution_id)
@@ -69,8 +78,8 @@ def call(view: View, command: FlowCall, child_id: ExecutionId, parts: Sequence[P
     if child is None:
         raise ExecutionNotFound(execution_id=child_id)
     revive(view, child)
-    if child.relations.asked == _SET_ASIDE or _has_broken_off(command, child):
-        raise Unavailable("an earlier try of the call has just expired")
+    if child.relations.asked == SET_ASIDE or _has_broken_off(command, child):
+        raise IdempotencyConflict(execution_id=child_id)
     write(view, parts, None)
     if child.relations.parent is not None:
         return _called_before(view, command, waitpoint, child)
@@ -128,13 +137,14 @@ def _has_broken_off(command: FlowCall, child: Subject) -> bool:
     """Say whether a call of several runs was written in part, and cannot be completed: its members may lack edges."""
     if child.relations.parent is not None or not is_flow(child):
         return False
-    return child.record.state.terminal_outcome is TerminalOutcome.EXPIRED or _is_changed(command, child)
+    has_expired = child.record.state.terminal_outcome is TerminalOutcome.EXPIRED
+    return has_expired or child.relations.asked not in ("", digest_of(command.members))
 
 
 def _set_aside(view: View, caller: Subject, child: Subject, name: str) -> None:
     """Keep it as a call that has failed with other arguments, so that each start of the caller takes the next id."""
     adopt(view, caller, child)
-    child.relate(name=f"{name} (broke off)", asked=_SET_ASIDE)
+    child.relate(name=f"{name} (broke off)", asked=SET_ASIDE)
     if not child.is_ended:
         cancel(view, child, reason="its call broke off, and was repeated with other arguments")
     settle(view, [child.id])

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from flowfabric.backends.composed import calling as composed
 from flowfabric.contract import limits
-from flowfabric.contract.errors import FlowAlreadyTerminal, IdempotencyConflict, Refused, Unavailable
+from flowfabric.contract.errors import FlowAlreadyTerminal, Refused, Unavailable
 from flowfabric.contract.policies import FixedBackoff, RetryPolicy
 from flowfabric.contract.states import FailureClass, PublicState
 from tests.conformance.flow.building import ids_of, member, run, states
@@ -209,7 +209,7 @@ async def test_a_call_that_broke_off_runs_only_for_its_caller(
 async def test_a_call_that_broke_off_goes_on_with_other_options(
     world: World, monkeypatch: pytest.MonkeyPatch, members: Any
 ) -> None:
-    """An operator or a deploy may change them in between. Other arguments are refused."""
+    """An operator or a deploy may change them in between."""
     caller, create = await world.leased(), composed.create_held
 
     async def dies(*args: Any, **kwargs: Any) -> None:
@@ -220,8 +220,6 @@ async def test_a_call_that_broke_off_goes_on_with_other_options(
         patched.setattr(composed, "create_held", dies)
         await world.flow.call(caller, name="c", members=members)
     first, *others = members
-    with pytest.raises(IdempotencyConflict):
-        await world.flow.call(caller, name="c", members=(replace(first, input=payload("[7]")), *others))
     await world.execution.change_priority(caller.execution_id, priority=7)
     called = await world.flow.call(caller, name="c", members=(replace(first, tags={"app.v": "2"}), *others))
     assert len(await run(world)) == sum(not each.is_flow for each in members)

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from flowfabric.backends.composed import calling, flow
 from flowfabric.contract import limits
-from flowfabric.contract.errors import FlowAlreadyTerminal, Unavailable
+from flowfabric.contract.errors import FlowAlreadyTerminal, FlowFabricError, Unavailable
 from flowfabric.contract.policies import TimeoutPolicy
+from flowfabric.contract.states import PublicState
 from tests.conformance.flow.building import flow_id, member, run
-from tests.conformance.world import World, policy
+from tests.conformance.world import World, payload, policy
 
 URGENT = policy(timeout_policy=TimeoutPolicy(execution_deadline_ms=1_000))
 MEMBERS = (*(member(name, policy=URGENT) for name in "abcd"), member("last", *"abcd", policy=URGENT))
@@ -76,6 +78,34 @@ async def test_a_call_goes_on_with_other_items(world: World, monkeypatch, commit
         await world.flow.call(caller, name="c", members=before)
     await world.lease.release(caller)
     await call_to_the_end(world)
+
+
+@pytest.mark.parametrize("between", ["nothing", "release", "rerun"])
+@pytest.mark.parametrize(("before", "after"), [(1, 1), (1, 5), (5, 1), (5, 5)])
+@pytest.mark.parametrize("change", [{"kind": "former"}, {"input": payload("[7]")}], ids=["task", "input"])
+async def test_a_call_goes_on_after_a_deploy(
+    world: World, monkeypatch, change, before, after, between
+) -> None:
+    """Nothing of the first try has run, and nothing of it may run."""
+    caller = await world.leased()
+
+    async def cancel() -> None:
+        await world.execution.cancel(caller.execution_id, source="operator_override")
+
+    after_commit(monkeypatch, 1, cancel if between == "rerun" else die)
+    with pytest.raises(FlowFabricError):
+        await world.flow.call(caller, name="c", members=(replace(MEMBERS[0], **change), *MEMBERS[1:before]))
+    if between != "nothing":
+        await (
+            world.execution.replay(caller.execution_id) if between == "rerun" else world.lease.release(caller)
+        )
+        caller = await world.claim_one()
+    now = {"name": "c", "members": MEMBERS[:after], "formerly": {"a": ("former",)}}
+    called = await world.flow.call(caller, **now)
+    await world.execution.change_many(action="replay", states=(PublicState.CANCELLED,))
+    assert len(await run(world)) == after
+    again = await world.flow.call(caller, **now)
+    assert (again.child_id, again.has_ended, again.is_changed) == (called.child_id, True, False)
 
 
 async def call_to_the_end(world: World) -> None:
