@@ -8,7 +8,13 @@ from typing import NamedTuple
 
 from flowfabric.contract import limits
 from flowfabric.contract.documents import DocumentKind
-from flowfabric.contract.errors import ExecutionNotFound, IdempotencyConflict, LeaseRevoked
+from flowfabric.contract.errors import (
+    ExecutionNotFound,
+    FlowAlreadyTerminal,
+    IdempotencyConflict,
+    LeaseRevoked,
+    Refused,
+)
 from flowfabric.contract.flow import FlowCall, FlowCalled
 from flowfabric.contract.flow_graph import call_id, digest_of, member_id, namings
 from flowfabric.contract.ids import ExecutionId
@@ -46,12 +52,17 @@ def look_up(view: View, command: FlowCall) -> FlowCalled | NewCall:
     return known if isinstance(known, FlowCalled) else NewCall(caller.loaded, known, view.now_ms)
 
 
-def make_way(view: View, command: FlowCall, taken: ExecutionId) -> FlowCalled | NewCall:
-    """Look up a call again whose id is taken by an earlier try with other arguments or tasks."""
+def make_way(view: View, command: FlowCall, taken: ExecutionId, refusal: Refused) -> FlowCalled | NewCall:
+    """Look up a call again whose id is taken by an earlier try, with other arguments or with cancelled runs.
+
+    As for any call, a cancel holds until the caller's next attempt.
+    """
     caller, _ = calling(view, command)
-    left = view.get(taken)
-    if left is None:
-        raise IdempotencyConflict(execution_id=taken)
+    left, attempt = view.get(taken), caller.record.attempt
+    if left is None or attempt is None:
+        raise refusal
+    if isinstance(refusal, FlowAlreadyTerminal) and left.definition.created_at_ms >= attempt.started_at_ms:
+        raise FlowAlreadyTerminal("the call was cancelled before it began: a retry or rerun makes it anew")
     if left.relations.parent is None:
         _set_aside(view, caller, left, command.name)
     known = recall(view, command, taken)
@@ -146,7 +157,7 @@ def _set_aside(view: View, caller: Subject, child: Subject, name: str) -> None:
     adopt(view, caller, child)
     child.relate(name=f"{name} (broke off)", asked=SET_ASIDE)
     if not child.is_ended:
-        cancel(view, child, reason="its call broke off, and was repeated with other arguments")
+        cancel(view, child, reason="its call broke off, and was made anew")
     settle(view, [child.id])
 
 

@@ -9,7 +9,7 @@ from flowfabric.backends.composed import calling, flow
 from flowfabric.contract import limits
 from flowfabric.contract.errors import FlowAlreadyTerminal, FlowFabricError, Unavailable
 from flowfabric.contract.policies import TimeoutPolicy
-from flowfabric.contract.states import PublicState
+from flowfabric.contract.states import FailureClass, PublicState
 from tests.conformance.flow.building import flow_id, member, run
 from tests.conformance.world import World, payload, policy
 
@@ -106,6 +106,26 @@ async def test_a_call_goes_on_after_a_deploy(
     assert len(await run(world)) == after
     again = await world.flow.call(caller, **now)
     assert (again.child_id, again.has_ended, again.is_changed) == (called.child_id, True, False)
+
+
+@pytest.mark.parametrize(("size", "commits"), [(1, 1), *((5, each) for each in COMMITS[:3])])
+async def test_a_cancelled_call_is_made_anew_by_a_rerun(world: World, monkeypatch, size, commits) -> None:
+    """An operator cancels the runs of a call that broke off. That holds until the caller is rerun."""
+    caller = await world.leased()
+    await world.flow.call(caller, name="before", members=(member("b"),))
+    await run(world)
+    after_commit(monkeypatch, commits, die)
+    with pytest.raises(Unavailable):
+        await world.flow.call(caller, name="c", members=MEMBERS[:size])
+    await world.execution.change_many(action="cancel", lane="default", states=(PublicState.DELAYED,))
+    with pytest.raises(FlowAlreadyTerminal, match="cancelled"):
+        await world.flow.call(caller, name="c", members=MEMBERS[:size])
+    await world.execution.fail(caller, failure_class=FailureClass.PERMANENT)
+    await world.advance(1)
+    await world.execution.replay(caller.execution_id)
+    called = await world.flow.call(await world.claim_one(), name="c", members=MEMBERS[:size])
+    assert len(await run(world)) == size
+    assert await world.state(called.child_id) is PublicState.COMPLETED
 
 
 async def call_to_the_end(world: World) -> None:
