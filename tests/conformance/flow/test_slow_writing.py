@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from flowfabric.backends.composed import calling, flow
 from flowfabric.contract import limits
-from flowfabric.contract.errors import FlowAlreadyTerminal, FlowFabricError, Unavailable
+from flowfabric.contract.errors import FlowAlreadyTerminal, FlowFabricError
 from flowfabric.contract.policies import TimeoutPolicy
 from flowfabric.contract.states import FailureClass, PublicState
+from tests.conformance.flow.breaking import BREAK, after_commit, die
 from tests.conformance.flow.building import flow_id, member, run
 from tests.conformance.world import World, payload, policy
 
@@ -17,28 +17,6 @@ URGENT = policy(timeout_policy=TimeoutPolicy(execution_deadline_ms=1_000))
 MEMBERS = (*(member(name, policy=URGENT) for name in "abcd"), member("last", *"abcd", policy=URGENT))
 COMMITS = [1, 2, 3, 4]
 """The creation, and three batches of two runs."""
-
-
-def after_commit(monkeypatch, number: int, then) -> None:
-    monkeypatch.setattr(flow, "AT_ONCE", 2)
-    monkeypatch.setattr(flow, "WRITERS", 1)
-    done = []
-
-    def counted(commit):
-        async def counting(*args, **kwargs):
-            done.append(await commit(*args, **kwargs))
-            if len(done) == number:
-                await then()
-            return done[-1]
-
-        return counting
-
-    for module, name in ((flow, "create_held"), (calling, "create_held"), (flow, "_write_some")):
-        monkeypatch.setattr(module, name, counted(getattr(module, name)))
-
-
-async def die() -> None:
-    raise Unavailable("it was killed")
 
 
 async def finish(world: World, whole) -> None:
@@ -62,7 +40,7 @@ async def test_deadlines_of_members_do_not_count_yet(world: World, monkeypatch, 
 @pytest.mark.parametrize("commits", COMMITS)
 async def test_a_call_goes_on_after_a_long_outage(world: World, monkeypatch, commits) -> None:
     after_commit(monkeypatch, commits, die)
-    with pytest.raises(Unavailable):
+    with pytest.raises(BREAK):
         await world.flow.call(await world.leased(), name="c", members=MEMBERS)
     for _ in range(2):
         await world.advance(limits.FLOW_WRITTEN_WITHIN_MS)
@@ -74,7 +52,7 @@ async def test_a_call_goes_on_after_a_long_outage(world: World, monkeypatch, com
 async def test_a_call_goes_on_with_other_items(world: World, monkeypatch, commits, before) -> None:
     after_commit(monkeypatch, commits, die)
     caller = await world.leased()
-    with pytest.raises(Unavailable):
+    with pytest.raises(BREAK):
         await world.flow.call(caller, name="c", members=before)
     await world.lease.release(caller)
     await call_to_the_end(world)
@@ -100,7 +78,7 @@ async def test_a_call_goes_on_after_a_deploy(
             world.execution.replay(caller.execution_id) if between == "rerun" else world.lease.release(caller)
         )
         caller = await world.claim_one()
-    now = {"name": "c", "members": MEMBERS[:after], "formerly": {"a": ("former",)}}
+    now = {"name": "c", "members": MEMBERS[:after], "formerly": {"k": ("former",)}}
     called = await world.flow.call(caller, **now)
     await world.execution.change_many(action="replay", states=(PublicState.CANCELLED,))
     assert len(await run(world)) == after
@@ -115,7 +93,7 @@ async def test_a_cancelled_call_is_made_anew_by_a_rerun(world: World, monkeypatc
     await world.flow.call(caller, name="before", members=(member("b"),))
     await run(world)
     after_commit(monkeypatch, commits, die)
-    with pytest.raises(Unavailable):
+    with pytest.raises(BREAK):
         await world.flow.call(caller, name="c", members=MEMBERS[:size])
     await world.execution.change_many(action="cancel", lane="default", states=(PublicState.DELAYED,))
     with pytest.raises(FlowAlreadyTerminal, match="cancelled"):
@@ -147,7 +125,7 @@ async def test_a_submit_is_repeated_under_its_key(world: World, monkeypatch, com
         return (await world.flow.create(flow_id=found.flow_id, flow_kind="f", members=MEMBERS)).flow_id
 
     after_commit(monkeypatch, commits, die)
-    with pytest.raises(Unavailable):
+    with pytest.raises(BREAK):
         await submit()
     await world.advance(later_ms)
     whole = await submit()
@@ -160,7 +138,7 @@ async def test_an_unfinished_workflow_cannot_be_rerun(world: World, monkeypatch,
     """Its members may lack their edges, and its key may have gone to the next one."""
     whole = await flow_id(world)
     after_commit(monkeypatch, commits, die)
-    with pytest.raises(Unavailable):
+    with pytest.raises(BREAK):
         await world.flow.create(flow_id=whole, flow_kind="f", members=MEMBERS)
     await world.advance(limits.FLOW_WRITTEN_WITHIN_MS)
     await world.refused(FlowAlreadyTerminal, world.execution.replay(whole))
