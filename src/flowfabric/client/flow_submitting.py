@@ -104,11 +104,8 @@ async def submit_whole(
     """Submit the whole workflow that a part belongs to; with the same key or id it is the same run."""
     check_option_names(options, FlowOptions)
     part, chosen = submitted.wanted(), RunOptions(**options)
-    key, flow_id, namespace = (
-        chosen.idempotency_key,
-        chosen.execution_id,
-        chosen.namespace or client.namespace,
-    )
+    key, flow_id = chosen.idempotency_key, chosen.execution_id
+    namespace = chosen.namespace or client.namespace
     if flow_id is None or key:  # a key finds the id of an unknown outcome by itself
         flow_id = await mint_flow_id(client, namespace, key)
         if chosen.execution_id not in (None, flow_id):
@@ -146,9 +143,7 @@ async def mint_flow_id(client: Client, namespace: str, idempotency_key: str | No
         return (
             await stores.flow.find_id(msgspec.structs.replace(command, former_namespace=namespace))
         ).flow_id
-    except (
-        RouteNotFound,
-        InvalidInput,
-    ):  # an earlier server, also in a batch; or a key that no request takes
+    except (RouteNotFound, InvalidInput):
+        # An earlier server, also in a batch; or a key that no request takes.
         counts = (await stores.capabilities()).partitions
         return await flow_keys.find_id(stores.execution.read_info, command, counts, await client.now_ms())

@@ -340,9 +340,8 @@ class CodecStores:
         return replace(encoded, input=first, execution_id=None) if is_same else None
 
     async def _encode_create(self, command: ExecutionCreate) -> ExecutionCreate:
-        if command.idempotency_key and self.codec.needs_run(
-            command.input
-        ):  # its id follows from its namespace
+        # The id of such a run follows from its namespace.
+        if command.idempotency_key and self.codec.needs_run(command.input):
             command = replace(command, namespace=(await self._learn()).resolve(command.namespace))
         return await encode_create(self.codec, command, self._counts)
 

@@ -95,9 +95,8 @@ def call(view: View, command: FlowCall, child_id: ExecutionId, parts: Sequence[P
     if child.relations.parent is not None:
         return _called_before(view, command, waitpoint, child)
     adopt(view, caller, child)
-    child.relate(
-        name=command.name, wakes=waitpoint, outlives=command.outlives, asked=digest_of(command.members)
-    )
+    digest = child.relations.asked or digest_of(command.members)
+    child.relate(name=command.name, wakes=waitpoint, outlives=command.outlives, asked=digest)
     if child.is_ended:  # it was abandoned, and its caller is rerun
         settle(view, [child.id])
         reopen(view, child, is_deep=is_flow(child))
@@ -149,7 +148,8 @@ def _has_broken_off(command: FlowCall, child: Subject) -> bool:
     if child.relations.parent is not None or not is_flow(child):
         return False
     has_expired = child.record.state.terminal_outcome is TerminalOutcome.EXPIRED
-    return has_expired or child.relations.asked not in ("", digest_of(command.members))
+    known = child.relations.asked
+    return has_expired or (bool(known) and known != digest_of(command.members))
 
 
 def _set_aside(view: View, caller: Subject, child: Subject, name: str) -> None:
