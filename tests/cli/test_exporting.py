@@ -214,3 +214,13 @@ def test_inputs_from_other_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     assert flowfabric("rerun", exported("fetch")[0]["id"], "--store", store).returncode == 0
     row, note = exported("summarize")
     assert row == {**whole[0], "input": None} and "left out" in note
+
+
+def test_a_step_that_a_rerun_repeats_was_paid_twice(tmp_path):
+    (tmp_path / "app.py").write_text(APP)
+    store = f"sqlite:///{tmp_path}/work.db"
+    program = SEALED.format(store=store).replace("await (await", "await (run := await")
+    rerun = "\n        await run.rerun(from_step='ask')\n        await run.result(timeout=30)"
+    run_program(tmp_path, program.replace("(timeout=30)", "(timeout=30)" + rerun * 2))
+    row = json.loads(flowfabric("export", "--store", store).stdout)
+    assert (row["calls"], row["input_tokens"], row["cost_usd"]) == (3, 3, 0.3)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.step import ModelUse
-from flowfabric.rules.models import read_model
+from flowfabric.payloads.envelope import join
+from flowfabric.rules.models import describe_use, read_model
+from tests.model_answers import ANSWERS
 
 
 @pytest.mark.parametrize(
@@ -32,6 +35,14 @@ from flowfabric.rules.models import read_model
             ModelUse(calls=1, output_tokens=2**40),
         ),
         (b'{"model": "Volvo", "price": 3}', None),
+        (
+            b'{"model": "resnet", "eval_count": 3, "output": [1], "message": "done", "candidates": ["a"]}',
+            None,
+        ),
+        (
+            b'{"model": "\xff", "usage": {"input_tokens": 1%s}}' % (b"0" * 400),
+            ModelUse(calls=1, input_tokens=2**40),
+        ),
         (b'{"usage": {"cpu": 3}}', None),
         (b'{"usage": {"input_tokens": true}}', None),
         (b'["model"]', None),
@@ -42,6 +53,16 @@ from flowfabric.rules.models import read_model
 def test_what_a_model_answered_is_understood(returned: bytes, use: ModelUse | None) -> None:
     """Answers of the usual interfaces are read; other objects, and fields of other types, are passed over."""
     assert read_model(Payload(returned)) == use
+    assert read_model(Payload(join(describe_use(Payload(returned))))) == use
+
+
+@pytest.mark.parametrize("api", ANSWERS)
+def test_one_request_has_the_same_counts_in_every_api(api):
+    """Cached tokens are read, and reasoning is written."""
+    use = ModelUse(
+        model="" if api == "bedrock" else "m", calls=1, input_tokens=1000, output_tokens=20, tool_calls=1
+    )
+    assert read_model(Payload(msgspec.json.encode(ANSWERS[api]))) == use
 
 
 def test_bytes_are_never_read() -> None:

@@ -176,7 +176,8 @@ async def _row(stores: Stores, info: ExecutionInfo, gaps: _Gaps) -> dict[str, An
     output = result.result if isinstance(result, ResultCompleted) else None
     if (context is not None and is_encoded(context.input)) or (output is not None and is_encoded(output)):
         gaps.encoded.append(run)
-    used = [step.model for step in journal.steps if step.model is not None]
+    total = journal.model_total
+    used = [total] if total else [step.model for step in journal.steps if step.model and not step.counted]
     return {
         "id": run,
         "task": info.kind,
@@ -288,7 +289,7 @@ def _group(row: dict[str, Any], by: str) -> str:
 def _total(amounts: Any) -> Any:
     """Add amounts without the errors of binary fractions."""
 
-    total = sum(Decimal(repr(amount)) for amount in amounts)
+    total = sum(Decimal(repr(round(amount, 12))) for amount in amounts)
     return int(total) if total == int(total) else float(total)
 
 

@@ -17,6 +17,7 @@ from flowfabric.contract.execution import ExecutionCreateMany
 from flowfabric.contract.field_types import fields_of
 from flowfabric.contract.flow import FlowCall, FlowCreate
 from flowfabric.contract.payloads import Fence
+from flowfabric.contract.step import StepsStore
 
 LEARN_AGAIN_S: Final = 60.0
 """A server that lacked a field is asked again after so long: it may have been upgraded."""
@@ -26,6 +27,7 @@ _PARTS: Final[Mapping[type[msgspec.Struct], str]] = {
     ExecutionCreateMany: "executions",
     FlowCall: "members",
     FlowCreate: "members",
+    StepsStore: "steps",
 }
 """Commands that hold others, and where."""
 

@@ -36,7 +36,7 @@ from flowfabric.contract.quota import QuotaStore
 from flowfabric.contract.schedule import SchedulePublish, ScheduleSet, ScheduleStore, ScheduleTrigger
 from flowfabric.contract.signal import SignalStore
 from flowfabric.contract.states import Durability
-from flowfabric.contract.step import StepsRestart, StepsStore, StepStore
+from flowfabric.contract.step import StepDone, StepsRestart, StepsStore, StepStore
 from flowfabric.contract.stream import StreamStore
 from flowfabric.contract.suspension import Suspend, SuspensionStore, WaitpointCreate
 from flowfabric.contract.worker import WorkerList, WorkerRegister, WorkerStore
@@ -81,6 +81,7 @@ DISPENSABLE: Final[Mapping[type[msgspec.Struct], tuple[str, ...]]] = {
     SchedulePublish: ("actor", "renamed"),
     ScheduleSet: ("actor", "fairness_key", "weight"),
     ScheduleTrigger: ("actor",),
+    StepDone: ("counted",),
     StepsRestart: ("is_last",),
     StepsStore: ("after", "is_last"),
     Suspend: ("calls",),

@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Container, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Final, TypeVar
 
-import msgspec
 from msgspec import UNSET, Raw
 from msgspec.structs import replace
 
@@ -45,7 +44,7 @@ from flowfabric.payloads.large import LargeValues
 from flowfabric.payloads.reading import KeyMissing
 from flowfabric.payloads.sealing import Field
 from flowfabric.payloads.settings import FROM_BYTES_DEFAULT, KEYS, PLACE
-from flowfabric.rules.models import read_model
+from flowfabric.rules.models import describe_use
 
 MEMBER_BYTES_MIN: Final = 4 * 1024
 """Smaller members stay: a reference has a size as well."""
@@ -141,7 +140,8 @@ class PayloadCodec:
                 large[""] = await self.large.keep(data, payload.content_type, run)
                 is_input = field.kind == "input" and is_json and is_object(data)
                 small = self._smallest(data, min(from_bytes // 2, MEMBER_BYTES_MIN)) if is_input else {}
-                return write_envelope(Envelope(large=large), small), join(small)
+                use = describe_use(payload) if field.kind == "step" else {}
+                return write_envelope(Envelope(large=large), small or use), join(small)
         has_names = is_json and NAME[1:].encode() in data  # the dollar may be escaped
         has_name = has_names and is_object(data) and NAME in members_of(data)
         # Inside of a workflow's result or input, the result's own members must not look like envelopes.
@@ -195,11 +195,8 @@ class PayloadCodec:
         if self._readable:
             members = members_of(rest)
             found = {name: members[name] for name in self._readable if name in members and name != NAME}
-        if field.kind == "step" and (use := read_model(payload)) is not None:
-            usage = {"input_tokens": use.input_tokens, "output_tokens": use.output_tokens}
-            found["model"] = msgspec.json.encode(use.model)
-            found["usage"] = msgspec.json.encode({**usage, "cost_usd": use.cost_usd})
-            found["tool_calls"] = msgspec.json.encode([None] * use.tool_calls)
+        if field.kind == "step":
+            found |= describe_use(payload)
         return {**found, **(members_of(skeleton(rest, map(path_of, into))) if into else {})}
 
     # Decoding -----------------------------------------------------------------------------------------------------
