@@ -1,55 +1,87 @@
-"""What exceptions say can stay out of logs and reports."""
+"""Logs and reports name the place of every kind of failure. The messages of exceptions can stay out of both."""
 
-from __future__ import annotations
-
-import logging
-import traceback
+import subprocess
+import sys
 
 import pytest
 
+from flowfabric.telemetry.exception_texts import VARIABLE
+from tests.cli.running import environment
+from tests.telemetry.collector import collecting
+from tests.telemetry.test_sentry import events
+
+PROGRAM = r"""
+import asyncio, flowfabric
+from flowfabric import App, Context, PermanentError, SyncContext
 from flowfabric.telemetry import log
-from flowfabric.telemetry.exception_texts import VARIABLE, without_texts
-from flowfabric.telemetry.sentry import FailedAttempt, event_of
+from flowfabric.worker import Worker
+
+TEXT = "pri" + "vate"
+ERRORS = {
+    "plain": ValueError(TEXT),
+    "word": PermanentError(TEXT),
+    "dashes": ValueError(f"bad key\n-----BEGIN {TEXT}\n{TEXT}"),
+    "quoting": ValueError(f'\nTraceback (most recent call last):\n  File "made.py", line 1, in f\n    {TEXT}\nKeyError'),
+    "syntax": SyntaxError("invalid", ("made.py", 1, 1, TEXT)),
+    "long": ValueError(f"{TEXT}\n" * 9_000),
+}
+app = App("failing")
+
+def deep(kind="plain"):
+    raise ERRORS[kind].with_traceback(None)
+
+async def later():
+    deep()
+
+@app.task(retries=0)
+async def fail(ctx: Context, way: str):
+    if way == "step":
+        await ctx.step("one", later)
+    if way == "group":
+        async with asyncio.TaskGroup() as group:
+            group.create_task(later())
+    deep(way)
+
+@app.task(retries=0, process=True)
+def apart(ctx: SyncContext):
+    ctx.step("one", deep)
+
+async def main():
+    async with flowfabric.connect("sqlite:///:memory:") as ff, Worker(ff.stores, app):
+        runs = [await ff.submit(fail, way) for way in (*ERRORS, "step", "group")] + [await ff.submit(apart)]
+        await asyncio.gather(*(run.result(timeout=60) for run in runs), return_exceptions=True)
+        for run in runs:
+            stored = (await run.attempts())[0].failure.traceback
+            assert "in deep" in stored and TEXT in stored
+    asyncio.get_running_loop().create_future().set_exception(ValueError(TEXT))
+
+if __name__ == "__main__":
+    log.configure()
+    asyncio.run(main())
+"""
+FAILURES = 9
 
 
-def chained() -> str:
-    """Return the traceback of exceptions that say something secret, on several lines and in a group."""
-    try:
-        try:
-            raise ValueError("secret: 1\nsecret: 2\n\n  secret 3")
-        except ValueError as error:
-            raise ExceptionGroup("secret 4", [KeyError("secret 5"), TypeError()]) from error
-    except ExceptionGroup as error:
-        return "".join(traceback.format_exception(error))
-
-
-def test_types_and_places_stay() -> None:
-    """They are what one needs to find the fault."""
-    shown = without_texts(chained())
-    raising = [line for line in shown.splitlines() if "raise " not in line]
-    assert "secret" not in "\n".join(raising)
-    for kept in (
-        "ValueError",
-        "ExceptionGroup",
-        "KeyError",
-        "TypeError",
-        "test_exception_texts.py",
-        "direct cause",
-    ):
-        assert kept in shown
-
-
-def test_logs_and_reports(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    """Only where the setting says so, however it is written."""
-    failed = FailedAttempt(
-        "t", "x", 0, "default", "handler_error", "ValueError: secret", chained(), is_final=True
-    )
-    for value, is_told in (("", True), (" OFF ", False)):
-        monkeypatch.setenv(VARIABLE, value)
-        caplog.clear()
-        with caplog.at_level(logging.WARNING):
-            log.get_logger("flowfabric.worker").warning(
-                "failed", message="secret", traceback="ValueError: secret"
-            )
-        assert ("secret" in caplog.text) is is_told and "ValueError" in caplog.text
-        assert (event_of(failed)["exception"]["values"][0]["value"] == "secret") is is_told
+@pytest.mark.parametrize(("setting", "has_texts"), [("", True), (" OFF ", False)])
+def test_places_stay_and_texts_follow_the_setting(setting, has_texts, tmp_path):
+    (tmp_path / "program.py").write_text(PROGRAM)
+    with collecting() as collector:
+        variables = environment({"SENTRY_DSN": f"http://key@{collector.address}/1", VARIABLE: setting})
+        done = subprocess.run(
+            [sys.executable, "program.py"],
+            cwd=tmp_path,
+            env=variables,
+            capture_output=True,
+            text=True,
+            timeout=120,
+            check=False,
+        )
+        found = events(collector)
+    assert done.returncode == 0, done.stderr
+    assert done.stderr.count("in deep") == len(found) == FAILURES
+    assert "never retrieved" in done.stderr and ("private" in done.stderr) is has_texts
+    assert ("private" in str(found)) is has_texts
+    for event in found:
+        cause = event["exception"]["values"][0]
+        assert cause["type"] in ("ValueError", "PermanentError", "SyntaxError")
+        assert cause["stacktrace"]["frames"][-1]["function"] == "deep"

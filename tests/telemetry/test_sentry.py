@@ -94,7 +94,7 @@ barrier = Barrier(16)
 
 def fail(index):
     barrier.wait()
-    capture(FailedAttempt("charge", f"{index}", 0, "default", "error", "declined", "", True))
+    capture(FailedAttempt("charge", f"{index}", 0, "default", "error", "declined", (), True))
 
 threads = [Thread(target=fail, args=(index,)) for index in range(16)]
 for thread in threads:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import builtins
 import copy
+import re
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -16,7 +17,6 @@ from flowfabric.contract.execution import ExecutionFail
 from flowfabric.contract.states import FailureClass
 from flowfabric.django.arguments import split_input
 from flowfabric.django.interface import Task, TaskError, TaskResult
-from flowfabric.telemetry.exception_texts import find_types
 
 PRIORITY_DEFAULT: Final = 100
 """Django's priorities go from -100 to 100, and FlowFabric's begin at 0."""
@@ -37,6 +37,12 @@ def as_enqueued(task: Task, backend: str, queue: str, priority: int) -> Task:
     )
 
 
+_RAISED: Final = re.compile(
+    r'^( +\| |)  File ".*\n(?:\1  (?!File ").*\n)*+\1([A-Za-z_][\w.]*)(?::|$)', re.MULTILINE
+)
+"""The type of an exception in a traceback, after its last frame."""
+
+
 def set_fields(frozen: Any, **fields: Any) -> Any:
     """Change a task or result in place, as Django's own backends do, and return it."""
     for name, value in fields.items():
@@ -52,7 +58,7 @@ def instant(at_ms: int | None) -> datetime | None:
 def error_of(failure: Failure | ExecutionFail) -> TaskError:
     """Find the class of a failure's exception. Its traceback may quote others, so the message helps to choose."""
     first = failure.message.partition(":")[0]
-    names = find_types(failure.traceback)
+    names = [name for _, name in _RAISED.findall(failure.traceback)]
     name = ([each for each in names if each.rpartition(".")[2] == first] or names or [first])[-1]
     if not names or "." not in name:
         found = getattr(builtins, name, None)

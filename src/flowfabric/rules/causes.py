@@ -27,7 +27,14 @@ BY_OTHERS: Final = "member_failed"
 SUCCEEDED: Final = 0
 NOT_ITSELF: Final = 1
 """Instead of a cause: it failed because of another."""
-_VARIES: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f-]{27}|([\"'`]).*?\1|\d+(?:[.,:]\d+)*")
+_VARIES: Final = re.compile(
+    r"""[0-9a-f]{8}-[0-9a-f-]{27}
+    | (["'`]).*?\1
+    # Ids such as 0x7f3a5c0e9b10 and req_KpZtqRmWxB, but no class such as S3UploadError.
+    | \b(?:(?=\w*\d)(?=\w*[A-Za-z])|(?=[a-z]+_\w*[A-Z]))[A-Za-z0-9_]{12,}+(?<!Error)(?<!Exception)
+    | \d+(?:[.,:]\d+)*""",
+    re.VERBOSE,
+)
 
 
 class End(NamedTuple):

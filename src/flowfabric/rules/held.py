@@ -17,6 +17,8 @@ def group(found: Iterable[tuple[ExecutionSnapshot, int]]) -> HeldFound:
         if waiting is None or waiting.reason == "granted":
             continue
         key = _key(one, waiting)
+        # A run that has slept for days has waited only since it woke. Limits change a run at each try.
+        since_ms = one.created_at_ms if waiting.limits else one.last_mutation_at_ms
         before = groups.get(key)
         if before is None:
             groups[key] = HeldExecutions(
@@ -25,7 +27,7 @@ def group(found: Iterable[tuple[ExecutionSnapshot, int]]) -> HeldFound:
                 lane=one.lane,
                 kinds=(one.kind,),
                 count=count,
-                oldest_at_ms=one.created_at_ms,
+                oldest_at_ms=since_ms,
                 executions=(one.execution_id,),
             )
             continue
@@ -34,7 +36,7 @@ def group(found: Iterable[tuple[ExecutionSnapshot, int]]) -> HeldFound:
             before,
             kinds=(*before.kinds, one.kind) if is_new else before.kinds,
             count=before.count + count,
-            oldest_at_ms=min(before.oldest_at_ms, one.created_at_ms),
+            oldest_at_ms=min(before.oldest_at_ms, since_ms),
             executions=(*before.executions, one.execution_id) if is_new else before.executions,
         )
     return HeldFound(groups=tuple(sorted(groups.values(), key=lambda each: (each.oldest_at_ms, -each.count))))

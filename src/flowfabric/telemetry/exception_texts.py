@@ -1,21 +1,31 @@
-"""Keeping what exceptions say out of logs and error reports: it may quote what a task was given.
+"""Exceptions as types and places, without their messages: these may quote a task's input.
 
-`FLOWFABRIC_EXCEPTION_TEXTS=off` leaves their types and places. The store keeps the whole text.
+With `FLOWFABRIC_EXCEPTION_TEXTS=off` logs and reports have only this form; the store keeps the whole text. It is made
+from the exceptions themselves, because a message can look like any part of a traceback.
 """
 
 from __future__ import annotations
 
 import os
-import re
-from itertools import pairwise
-from typing import Final
+import traceback
+from collections.abc import Container, Iterable
+from itertools import dropwhile
+from typing import Final, NamedTuple, cast
 
 VARIABLE: Final = "FLOWFABRIC_EXCEPTION_TEXTS"
 _OFF: Final = frozenset({"off", "no", "false", "0"})
-_PLACE: Final = re.compile(r'[ |]*File "[^"\n]+", line \d+')
-_BETWEEN: Final = re.compile(r"[ |+-]*(Traceback |During handling |The above exception |\+?-{4})")
-_TYPE: Final = re.compile(r"([ |+-]*)([A-Za-z_][\w.]*)(?::.*)?$")
-_NAME: Final = re.compile(r"(| +\| )([A-Za-z_][\w.]*)$")
+EXCEPTIONS_MAX: Final = 16
+FRAMES_MAX: Final = 50
+
+Frame = tuple[str, int, str, str]
+"""File, line number, function and line of code."""
+
+
+class Origin(NamedTuple):
+    """The type of one exception, and its frames, outermost first."""
+
+    kind: str
+    frames: list[Frame]
 
 
 def are_included() -> bool:
@@ -23,24 +33,28 @@ def are_included() -> bool:
     return os.environ.get(VARIABLE, "").strip().lower() not in _OFF
 
 
-def without_texts(traceback: str) -> str:
-    """Return a traceback with the types of its exceptions, and where they were raised."""
-    kept: list[str] = []
-    is_place = is_text = False
-    for line in traceback.splitlines():
-        if _PLACE.match(line) or _BETWEEN.match(line):
-            is_place, is_text = bool(_PLACE.match(line)), False
-            kept.append(line)
-        elif is_place and line.startswith("    "):
-            kept.append(line)  # the line of code, and marks below it
-        elif not is_text and (found := _TYPE.match(line)):
-            kept.append(found[1] + found[2])
-            is_place, is_text = False, True
-    return "\n".join(kept)
+def find_origins(error: BaseException | None, callers: Container[str] = ()) -> list[Origin]:
+    """Describe an exception, after its causes and members. Leading frames in the modules `callers` are left out."""
+    waiting, found = [error], dict[int, Origin]()
+    while waiting and len(found) < EXCEPTIONS_MAX:
+        each = waiting.pop()
+        if each is None or id(each) in found:
+            continue
+        walked = dropwhile(
+            lambda at: at[0].f_globals.get("__name__", "") in callers, traceback.walk_tb(each.__traceback__)
+        )
+        stack = traceback.StackSummary.extract(walked, limit=-FRAMES_MAX)
+        frames = [
+            (at.filename.encode(errors="replace").decode(), at.lineno or 0, at.name, at.line or "")
+            for at in stack
+        ]
+        found[id(each)] = Origin(type(each).__name__, frames)
+        waiting += (None if each.__suppress_context__ else each.__context__, each.__cause__)
+        if isinstance(each, BaseExceptionGroup):
+            waiting += reversed(cast("BaseExceptionGroup[BaseException]", each).exceptions)
+    return [*reversed(found.values())]
 
 
-def find_types(traceback: str) -> list[str]:
-    """Return the types of a traceback's exceptions: causes first, and a group before its members."""
-    lines = without_texts(traceback).splitlines()
-    pairs = pairwise(["", *lines])
-    return [found[2] for before, line in pairs if before.startswith(" ") and (found := _NAME.match(line))]
+def format_origins(origins: Iterable[Origin]) -> str:
+    """Write a traceback without messages."""
+    return "\n\n".join("".join((*traceback.format_list(frames), kind)) for kind, frames in origins)

@@ -18,7 +18,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Literal
 
-from flowfabric.telemetry import exception_texts
+from flowfabric.telemetry.exception_texts import are_included, find_origins, format_origins
 from flowfabric.telemetry.printable import printable
 
 Level = Literal["debug", "info", "warning", "error"]
@@ -50,8 +50,8 @@ def configure(level: Level = "info", style: Format = "auto", *, first: Processor
         structlog.contextvars.merge_contextvars,
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
-        structlog.processors.format_exc_info,
         _without_exception_texts,
+        structlog.processors.format_exc_info,
     ]
     renderer: Any
     if as_text:
@@ -147,23 +147,22 @@ def _standard(name: str) -> Any:
         processors=[
             structlog.stdlib.filter_by_level,
             structlog.contextvars.merge_contextvars,
-            structlog.processors.format_exc_info,
             _without_exception_texts,
+            structlog.processors.format_exc_info,
             _as_message,
         ],
     )
 
 
-def _without_exception_texts(_logger: Any, _method: str, event: Any) -> Any:
-    """Leave out what exceptions say, where that is wanted."""
-    if exception_texts.are_included():
+def _without_exception_texts(logger: Any, method: str, event: Any) -> Any:
+    """Leave out the messages of a line's exception, if the setting says so."""
+    from structlog.processors import ExceptionRenderer
+
+    if "exc_info" not in event or are_included():
         return event
-    if TRACEBACK in event:
-        event.pop("message", None)
-    for name in (TRACEBACK, "exception"):
-        if name in event:
-            event[name] = exception_texts.without_texts(event[name])
-    return event
+    if event.get("origin") == "asyncio":  # its further lines quote the exception
+        event["event"] = event["event"].partition("\n")[0]
+    return ExceptionRenderer(lambda info: format_origins(find_origins(info[1])))(logger, method, event)
 
 
 def _for_people(_logger: Any, _method: str, event: Any) -> Any:

@@ -7,20 +7,18 @@ inputs, results or local variables is in it, however the program has configured 
 from __future__ import annotations
 
 import os
-import re
 import sys
+from collections.abc import Sequence
 from threading import Lock
 from typing import Any, Final, NamedTuple
 
-from flowfabric.telemetry import exception_texts, log
+from flowfabric.telemetry import log
+from flowfabric.telemetry.exception_texts import Origin, are_included
 
 _LOG: Final = log.get_logger("flowfabric.telemetry")
 
 DSN: Final = "SENTRY_DSN"
 _MODULE: Final = "sentry_sdk"
-_BEGIN: Final = "Traceback (most recent call last):"
-_FRAME: Final = re.compile(r'File "([^"\n]+)", line (\d+), in ([^\n]+)(?:\n[ |]*([^\n]*))?')
-_EXCEPTION: Final = re.compile(r"([A-Za-z_][\w.]*)(?:: (.*))?", re.DOTALL)
 _LIBRARIES: Final = ("site-packages", "dist-packages", "/lib/python")
 _setting_up: Final = Lock()
 """Attempts that fail at once share one client: events of a client that was replaced are lost at the end."""
@@ -36,8 +34,8 @@ class FailedAttempt(NamedTuple):
     category: str
     message: str
     """Empty when it may quote an input or a result."""
-    traceback: str
-    """As Python writes it; empty when no exception left the handler."""
+    origins: Sequence[Origin]
+    """Causes first; empty when no exception left the handler."""
     is_final: bool
     """No other attempt follows."""
 
@@ -80,24 +78,16 @@ def capture(failed: FailedAttempt) -> None:
 
 def event_of(failed: FailedAttempt) -> dict[str, Any]:
     """Return the event that tells of a failed attempt."""
-    found = _EXCEPTION.fullmatch(failed.message) if failed.traceback else None
-    kind, message = (found[1], found[2] or "") if found is not None else (failed.category, failed.message)
-    if not exception_texts.are_included():
-        message = ""
-    exception: dict[str, Any] = {
-        "type": kind,
-        "value": message,
-        "mechanism": {"type": "flowfabric", "handled": True},
-    }
-    frames = _frames(failed.traceback)
-    if frames:
-        exception["stacktrace"] = {"frames": frames}
+    origins = failed.origins or [Origin(failed.category, [])]
+    exceptions = [*map(_describe, origins)]
+    if are_included():
+        exceptions[-1]["value"] = failed.message.removeprefix(f"{origins[-1].kind}: ")
     return {
         "level": "error" if failed.is_final else "warning",
         "logger": "flowfabric.worker",
         "platform": "python",
         "transaction": failed.task,
-        "exception": {"values": [exception]},
+        "exception": {"values": exceptions},
         "tags": {
             "flowfabric.task": failed.task,
             "flowfabric.execution_id": failed.execution_id,
@@ -108,19 +98,20 @@ def event_of(failed: FailedAttempt) -> dict[str, Any]:
     }
 
 
-def _frames(traceback: str) -> list[dict[str, Any]]:
-    """Read the frames of the last exception of a traceback, outermost first."""
-    return [
+def _describe(origin: Origin) -> dict[str, Any]:
+    frames = [
         {
             "abs_path": path,
             "filename": path.rpartition("/")[2],
-            "lineno": int(line),
+            "lineno": line,
             "function": function,
-            "context_line": code or "",
+            "context_line": code,
             "in_app": not any(library in path for library in _LIBRARIES),
         }
-        for path, line, function, code in _FRAME.findall(traceback.rpartition(_BEGIN)[2])
+        for path, line, function, code in origin.frames
     ]
+    exception = {"type": origin.kind, "value": "", "mechanism": {"type": "flowfabric", "handled": True}}
+    return {**exception, "stacktrace": {"frames": frames}} if frames else exception
 
 
 def _say_nothing(_pending: int, _timeout: int) -> None:

@@ -119,6 +119,6 @@ class _CurrentSpan(AbstractContextManager["Span | None"]):
 
     def __exit__(self, kind: type[BaseException] | None, *rest: object) -> None:
         if kind is not None and not issubclass(kind, self._harmless):
-            code: str = getattr(kind, "code", kind.__name__)
-            fail(self._span, code)
+            code = getattr(kind, "code", None)  # of other libraries it may be a number or a method
+            fail(self._span, code if isinstance(code, str) else kind.__name__)
         self._current.__exit__(None, None, None)

@@ -16,6 +16,7 @@ from flowfabric.contract.lease import Lease
 from flowfabric.contract.operations import OPERATIONS
 from flowfabric.payloads.reading import KeyMissing, ValueMissing
 from flowfabric.telemetry import log
+from flowfabric.telemetry.exception_texts import Origin
 from flowfabric.worker.attempt import Ending
 from flowfabric.worker.handing_back import Past
 
@@ -95,6 +96,7 @@ class End(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
     report_type: str = ""
     report: bytes = b""
+    origins: tuple[Origin, ...] = ()
 
 
 ToProcess = Begin | Cancel | Health | Answer
@@ -140,11 +142,11 @@ def reply_of(operation: str, answer: Answer) -> Any:
     return _decode(answer.reply, OPERATIONS[operation].replies, answer.reply_type)
 
 
-def ended_with(report: msgspec.Struct | None) -> End:
+def ended_with(report: msgspec.Struct | None, origins: tuple[Origin, ...] = ()) -> End:
     """Write how an attempt ended."""
     if report is None:
         return End()
-    return End(report_type=type(report).__name__, report=_ENCODER.encode(report))
+    return End(report_type=type(report).__name__, report=_ENCODER.encode(report), origins=origins)
 
 
 def report_of(ended: End) -> Any:

@@ -54,3 +54,24 @@ async def test_an_approval_behind_other_waits(world: World, monkeypatch: pytest.
     assert [(each.type, each.namespace, each.kinds, each.count) for _, each in found] == [
         ("people.waiting", namespace, ("k",), 1) for namespace in ("default", "shop")
     ]
+
+
+async def test_a_run_is_stuck_only_since_it_could_start(world: World) -> None:
+    """A run that wakes after days, in the short gap of a deploy, is no reason for a notice."""
+    await world.create()
+    lease = await world.claim_one()
+    await world.suspension.suspend(lease, condition=Single(waitpoint="a"))
+    world.clock.advance(48 * HOUR_MS)
+    await world.signal.send(lease.execution_id, key="a")
+    assert await told(world) == []
+    world.clock.advance(HOUR_MS)
+    assert await told(world) == [("work.stuck", 1)]
+
+
+async def test_the_text_of_an_exception_can_stay_out(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server logs each notice, and sends it to another service."""
+    monkeypatch.setenv("FLOWFABRIC_EXCEPTION_TEXTS", "off")
+    for _ in range(5):
+        await fail(world, "charge", "Erna has moved")
+    ((_, found),) = await notice.look(world.backend, HOUR_MS, HOUR_MS)
+    assert "charge" in found.message and "Erna" not in found.message
