@@ -75,12 +75,13 @@ groups:
           summary: "Timers of the kind {{ $labels.scanner }} are {{ $value | humanizeDuration }} late."
 
       - alert: FlowFabricLeasesNotRenewed
+        # Renewals also fail after each cancel and timeout, so their errors say little.
         expr: >-
-          sum(rate(ff_lease_renewal_total{outcome="error"}[10m])) / sum(rate(ff_lease_renewal_total[10m])) > 0.1
+          sum(rate(ff_attempt_outcome_total{outcome="lost"}[10m])) / sum(rate(ff_attempt_outcome_total[10m])) > 0.1
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the lease renewals fail: work is done twice."
+          summary: "{{ $value | humanizePercentage }} of the attempts lose their lease: work is done twice."
 
       - alert: FlowFabricNoRoom
         expr: sum by (instance, pool) (rate(ff_no_room_total[5m])) > 0

@@ -132,6 +132,8 @@ class _Events(Response):
         self._is_whole: bool = is_whole
         self._started: dict[str, RunFrame] = {}
         """By run, the marker of a further attempt that has written nothing yet."""
+        self._unannounced: dict[str, RunFrame] = {}
+        """The markers among them that no event's id has passed yet."""
         self._tries: dict[tuple[str, str], int] = {}
         """The latest try that has written, by run and step."""
 
@@ -198,11 +200,14 @@ class _Events(Response):
             before, self._started = list(self._started.values()), {}
         else:
             started = self._started.pop(frame.execution_id, None)
+            self._unannounced.pop(frame.execution_id, None)
             if frame.frame_type == ATTEMPT_STARTED:
                 if frame.attempt_index > 0:
-                    self._started[frame.execution_id] = frame
+                    self._started[frame.execution_id] = self._unannounced[frame.execution_id] = frame
                 return []
             before = [frame] if self._is_retried(frame) or started is not None else []
+            # A browser that comes back with this frame's id does not get the markers of other runs again.
+            before, self._unannounced = [*self._unannounced.values(), *before], {}
         return [await self._restart_event(each) for each in before]
 
     async def _restart_event(self, before: RunFrame) -> bytes:

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from flowfabric import Misuse, WebhookRefused, verify_webhook
+from flowfabric.client.webhooks import sign_webhook
 
 # The examples in the documentation of each format.
 STANDARD = (
@@ -53,6 +54,11 @@ def test_right_signatures(body: bytes, headers: Mapping[str, str], secret: str, 
     assert verify_webhook(body, headers, secret, now=1614265331) == found
     upper = {name.upper(): value for name, value in headers.items()}
     assert verify_webhook(body, upper, secret, now=1614265331) == found
+
+
+def test_a_secret_needs_no_padding() -> None:
+    secret = "whsec_" + b64encode(bytes(32)).decode()
+    assert verify_webhook(b"{}", sign_webhook(b"{}", "one", secret, 1), secret.rstrip("="), now=1) == "one"
 
 
 def test_a_secret_may_name_its_version() -> None:

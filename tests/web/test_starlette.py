@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from typing import Any
 
@@ -44,6 +45,25 @@ unanswered: dict[str, list[int]] = {}
 async def edit(ctx: Context) -> str:
     await ctx.stream("the text:")
     return await ctx.call(write)
+
+
+@tasks.task(retries=1, backoff="1ms")
+async def draft(ctx: Context, name: str) -> None:
+    """Two of them begin their second attempts before either writes again."""
+    if ctx.attempt:
+        await both.wait()
+    await ctx.stream(f"{name} {ctx.attempt}")
+    if not ctx.attempt:
+        raise ConnectionError("the model is away")
+
+
+both = asyncio.Barrier(2)
+
+
+@tasks.task
+async def drafts(ctx: Context) -> str:
+    await ctx.map(draft, ["a", "b"])
+    return "done"
 
 
 def application(**options: Any) -> FastAPI:
@@ -128,6 +148,24 @@ def test_a_page_of_all_that_a_run_has_called(client: TestClient) -> None:
         elif event != "end":
             shown.setdefault(data["task"], []).append(data["value"])
     assert shown == {"": ["the text:"], "write": ["found:", "trees", "are green", "I think", "!"]}
+
+
+def test_a_page_that_loses_its_connection_after_each_frame(client: TestClient) -> None:
+    """The id of one run's frame must not pass over the new attempt of another."""
+    run_id = client.post("/texts", params={"task": "drafts"}).json()
+    shown, headers = {}, {}
+    while text := client.get(f"/texts/{run_id}", params={"called": True}, headers=headers).text:
+        for event in text.split("\n\n"):
+            fields = dict(line.partition(": ")[::2] for line in event.splitlines())
+            data = msgspec.json.decode(fields["data"])
+            if "id" not in fields:
+                shown[data["task"]] = [each["value"] for each in data["value"]]
+                continue
+            if fields["id"] != "end":
+                shown.setdefault(data["task"], []).append(data["value"])
+            headers = {"last-event-id": fields["id"]}
+            break
+    assert shown == {"draft[0]": ["a 1"], "draft[1]": ["b 1"]}
 
 
 def test_events_keep_cookies_and_background_tasks(tmp_path) -> None:

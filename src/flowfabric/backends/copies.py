@@ -27,11 +27,7 @@ def remove(partial: Path) -> None:
 def publish(partial: Path, destination: Path) -> int:
     """Give the finished copy its name, durably, without replacing anything; return its size."""
     size = partial.stat().st_size
-    descriptor = os.open(partial, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    _sync(partial)
     try:
         os.link(partial, destination)
     except FileExistsError as error:
@@ -39,4 +35,14 @@ def publish(partial: Path, destination: Path) -> int:
     except OSError:
         # No hard links here.
         partial.rename(destination)
+    with contextlib.suppress(OSError):  # not every file system syncs folders
+        _sync(partial.parent)
     return size
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import binascii
 import hashlib
 import hmac
 import time
@@ -81,7 +80,8 @@ def key_of(secret: str) -> bytes:
 
     Raises: `ValueError` when it is none.
     """
-    return base64.b64decode(_standard_key(secret), validate=True)
+    key = _standard_key(secret)
+    return base64.b64decode(key + "=" * (-len(key) % 4), validate=True)
 
 
 def _signature(body: bytes, webhook_id: str, stamp: str, key: bytes) -> str:
@@ -96,7 +96,7 @@ def _standard(
     _check_time(stamp, at, allowed_s)
     try:
         key = key_of(secret)
-    except binascii.Error as error:
+    except ValueError as error:
         raise WebhookRefused("the secret is not one of this service: it begins with whsec_") from error
     _check(headers[f"{prefix}signature"].split(), _signature(body, found, stamp, key))
     return found

@@ -17,7 +17,13 @@ from typing import Any, Final
 from flowfabric.contract import limits
 from flowfabric.contract.backend import Backend, Due, DueKind
 from flowfabric.contract.errors import FlowFabricError, Refused, ResourceExhausted, Unavailable
-from flowfabric.contract.execution import ExecutionExpire, ExecutionPromote, ExecutionSettle, ExecutionTrim
+from flowfabric.contract.execution import (
+    ExecutionExpire,
+    ExecutionPromote,
+    ExecutionReadInfo,
+    ExecutionSettle,
+    ExecutionTrim,
+)
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.lease import LeaseExpire
 from flowfabric.contract.states import ExpireReason
@@ -82,7 +88,13 @@ DISPATCH: Final[Mapping[DueKind, Action]] = {
     DueKind.WORKER_LIVENESS: _worker_expire,
 }
 """The operation that serves each kind of timer."""
-
+_ENDS_ATTEMPT: Final = {
+    (DueKind.ATTEMPT_TIMEOUT, "retry_scheduled"): "timeout",
+    (DueKind.ATTEMPT_TIMEOUT, "failed"): "timeout",
+    (DueKind.LEASE_EXPIRY, "expired"): "lost",
+    (DueKind.LEASE_EXPIRY, "failed"): "lost",
+}
+"""The outcome of an attempt that a timer has ended, by the status of the reply. No worker reports it."""
 
 FAILED_AGAIN_S: Final = 1.0
 ROUND_S: Final = 0.2
@@ -148,7 +160,7 @@ class FailureTracker:
 
 async def _serve(backend: Backend, due: Due, tracker: FailureTracker, outages: Outages) -> bool:
     try:
-        await DISPATCH[due.kind](backend, due, outages.ended_at_ms)
+        reply = await DISPATCH[due.kind](backend, due, outages.ended_at_ms)
     except FlowFabricError as error:
         if isinstance(error, Unavailable | ResourceExhausted):
             outages.begin()
@@ -166,7 +178,17 @@ async def _serve(backend: Backend, due: Due, tracker: FailureTracker, outages: O
         )
         return False
     tracker.note_success(due)
+    if outcome := _ENDS_ATTEMPT.get((due.kind, getattr(reply, "status", ""))):
+        await _count_attempt(backend, _execution_of(due), outcome)
     return True
+
+
+async def _count_attempt(backend: Backend, run: ExecutionId, outcome: str) -> None:
+    try:
+        lane = (await backend.execution.read_info(ExecutionReadInfo(execution_id=run))).lane
+    except FlowFabricError:
+        lane = metrics.UNKNOWN_LANE
+    metrics.attempt_ended(lane, outcome)
 
 
 async def serve_due(

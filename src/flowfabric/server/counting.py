@@ -17,7 +17,6 @@ from flowfabric.contract.states import FailureClass
 from flowfabric.telemetry import metrics
 
 Call = Callable[[Any], Coroutine[Any, Any, Any]]
-UNKNOWN_LANE: Final = "unknown"
 POOLS: Final = ("connections", "waits", "stream_ops")
 """The server's own pools; any other is the store's."""
 STORE: Final = "store"
@@ -32,7 +31,7 @@ def count_refusal(error: FlowFabricError) -> None:
 
 def _lane(command: Any) -> str:
     fence = command.fence
-    return fence.lane if fence is not None and fence.lane is not None else UNKNOWN_LANE
+    return fence.lane if fence is not None and fence.lane is not None else metrics.UNKNOWN_LANE
 
 
 def _count_complete(command: Any, _reply: Any, _seconds: float) -> None:
@@ -45,8 +44,10 @@ def _count_cancel(command: Any, reply: Any, _seconds: float) -> None:
 
 
 def _count_fail(command: Any, reply: Any, _seconds: float) -> None:
-    final = "timeout" if command.failure_class is FailureClass.TIMEOUT else "error"
-    metrics.attempt_ended(_lane(command), "retry" if isinstance(reply, RetryScheduled) else final)
+    outcome = "retry" if isinstance(reply, RetryScheduled) else "error"
+    metrics.attempt_ended(
+        _lane(command), "timeout" if command.failure_class is FailureClass.TIMEOUT else outcome
+    )
 
 
 def _count_grant(_command: Any, reply: Any, seconds: float) -> None:

@@ -22,6 +22,7 @@ REGISTRY: Final = CollectorRegistry()
 ProcessCollector(registry=REGISTRY)
 PlatformCollector(registry=REGISTRY)
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+UNKNOWN_LANE: Final = "unknown"
 LANES_MAX: Final = 100
 """Lanes that get a label of their own; the rest share `other`."""
 DIMENSIONS_MAX: Final = 100
@@ -149,7 +150,7 @@ def lease_renewed(outcome: str) -> None:
 
 
 def attempt_ended(lane: str, outcome: str) -> None:
-    """Count an attempt: `ok`, `error`, `timeout`, `cancelled` or `retry`."""
+    """Count an attempt: `ok`, `error`, `timeout`, `cancelled`, `lost` or `retry`."""
     _series(ATTEMPTS, lane_label(lane), outcome).inc()
 
 
