@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import inspect
 import subprocess
 import sys
@@ -191,3 +192,19 @@ def test_frameworks_see_plain_functions(awaited: type, blocking: type) -> None:
         if name not in ("submit", "submit_many", "result"):  # written out, for their overloads
             assert inspect.signature(method).parameters == inspect.signature(own).parameters
             assert "Async" not in str(typing.get_type_hints(method)["return"])
+
+
+def test_a_client_without_a_reference_leaves_nothing_behind(tmp_path: Path) -> None:
+    """A run and an iteration keep it open."""
+    before = set(threading.enumerate())
+    run = connect_sync(f"sqlite:///{tmp_path}/work.db").submit("count")
+    gc.collect()
+    frames = run.stream(follow=False)
+    del run
+    gc.collect()
+    threads = set(threading.enumerate()) - before
+    assert threads and [*frames] == []
+    gc.collect()
+    for thread in threads:
+        thread.join(30)
+        assert not thread.is_alive()

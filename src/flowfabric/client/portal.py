@@ -10,7 +10,7 @@ import asyncio
 import concurrent.futures
 import os
 import threading
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Generator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
@@ -112,6 +112,13 @@ class Portal:
             if self._problem() is None:
                 with suppress(Misuse):
                     self.call(close())
+
+    def stop_after(self, last: Callable[[], Coroutine[Any, Any, object]]) -> None:
+        """Run a last coroutine, then stop. It does not wait, so the garbage collector may call it in any thread."""
+        if not self._stopped and self.pid == os.getpid():
+            asyncio.run_coroutine_threadsafe(last(), self._loop).add_done_callback(
+                lambda _: self._loop.call_soon_threadsafe(self.stop)
+            )
 
     def stop(self) -> None:
         """Cancel what is running, end the loop and its thread. Stopping twice is stopping once."""

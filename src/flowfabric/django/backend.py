@@ -6,11 +6,11 @@
 from __future__ import annotations
 
 import inspect
+import os
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from functools import cached_property
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
@@ -22,6 +22,7 @@ from django.utils.module_loading import import_string
 
 from flowfabric.client.blocking import BlockingClient, connect_sync
 from flowfabric.client.enqueueing import enqueue_sync
+from flowfabric.client.running_dev import URL_VARIABLE
 from flowfabric.contract.errors import ExecutionNotFound, InvalidInput
 from flowfabric.contract.states import PublicState
 from flowfabric.django.arguments import build_input, options_of
@@ -61,6 +62,8 @@ OPTIONS: Final = frozenset(inspect.signature(App.task).parameters) - {
 """Options of `@app.task` for which Django has no name of its own."""
 _PLACE: Final = frozenset({"host", "port", "service", "passfile", "target_session_attrs"})
 """Options of a database that lead to it. With the ones for TLS, the store gets them, too."""
+_clients: Final[dict[object, BlockingClient]] = {}
+"""Django makes a backend for each thread, and under ASGI for each request. They share their connections."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,10 +101,13 @@ class Backend(BaseTaskBackend):
         database = self.options.get("DATABASE")
         return self.options.get("URL") or (None if database is None else _url_of(database))
 
-    @cached_property
+    @property
     def client(self) -> BlockingClient:
-        """The client that reads results, and enqueues where there is no transaction to do it in."""
-        return self._connect()
+        """The process's client. It reads results, and enqueues where there is no transaction to do it in."""
+        key = os.getpid(), self.url or os.environ.get(URL_VARIABLE), self.options.get("TOKEN")
+        if key in _clients and _clients[key].is_closed:
+            _clients[key] = self._connect()
+        return _clients.get(key) or _clients.setdefault(key, self._connect())
 
     def _connect(self) -> BlockingClient:
         return connect_sync(self.url, token=self.options.get("TOKEN"))

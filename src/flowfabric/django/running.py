@@ -19,11 +19,11 @@ from types import MappingProxyType
 from typing import Any, Final
 
 import django
-from asgiref.sync import iscoroutinefunction, sync_to_async
+from asgiref.sync import ThreadSensitiveContext, iscoroutinefunction, sync_to_async
 from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.db import close_old_connections
+from django.db import close_old_connections, connections
 from django.utils.module_loading import module_has_submodule
 
 from flowfabric.contract.execution import ExecutionComplete, ExecutionFail
@@ -90,6 +90,7 @@ def app_of() -> App:
             **options,
         )
         made.on_end = partial(_announce_end, task, made)
+        made.around_thread = _with_fresh_connections
     if not app.tasks:
         raise ImproperlyConfigured(
             "no installed application has a module `tasks` with a task for flowfabric.django.Backend"
@@ -116,6 +117,15 @@ def _find_tasks() -> list[Task]:
     return list((DECLARED | found).values())
 
 
+def _with_fresh_connections(function: Callable[[], Any]) -> Any:
+    """Run a step in a thread of a pool, which would keep a broken connection for ever."""
+    close_old_connections()
+    try:
+        return function()
+    finally:
+        close_old_connections()
+
+
 def _runner(task: Task) -> Callable[..., Any]:
     def run(ctx: SyncContext, **whole: Any) -> Any:
         args, kwargs = _begin(task, ctx, whole)
@@ -125,11 +135,13 @@ def _runner(task: Task) -> Callable[..., Any]:
             close_old_connections()
 
     async def run_async(ctx: Context, **whole: Any) -> Any:
-        args, kwargs = await sync_to_async(_begin)(task, ctx, whole)
-        try:
-            return normalize_json(await task.func(*args, **kwargs))
-        finally:
-            await sync_to_async(close_old_connections)()
+        # A thread of its own, as a request has under ASGI. Else all tasks would use, and close, one connection.
+        async with ThreadSensitiveContext():
+            try:
+                args, kwargs = await sync_to_async(_begin)(task, ctx, whole)
+                return normalize_json(await task.func(*args, **kwargs))
+            finally:
+                await sync_to_async(connections.close_all)()
 
     runner: Any = run_async if iscoroutinefunction(task.func) else run
     runner.__signature__ = Signature([*_OF_EVERY_RUNNER, *find_named(task)])

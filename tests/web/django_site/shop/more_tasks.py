@@ -1,14 +1,17 @@
 """Tasks that fail, wait and look around: they are added to those of the page."""
 
+import asyncio
 import json
 import time
 from pathlib import Path
 
+from django.db import connection
 from django.dispatch import receiver
 
 import flowfabric
 from flowfabric.django import Backend, task
 from flowfabric.django.interface import TaskContext, task as own_task, task_finished
+from shop.models import Order
 
 
 @task(retries=1, backoff="1ms", queue_name="mail")
@@ -24,6 +27,30 @@ async def sees(context: TaskContext, number: int) -> list[object]:
     assert isinstance(ctx, flowfabric.Context)
     is_known = context.task_result.id == ctx.execution_id
     return [context.attempt, is_known, await ctx.step("double", double, number)]
+
+
+@task(retries=0)
+async def reads_on() -> int:
+    """Hold a cursor open while another async task begins and ends."""
+    count = 0
+    async for _ in Order.objects.aiterator(chunk_size=1):
+        other, count = await sees.aenqueue(1), count + 1
+        while not other.is_finished:
+            await asyncio.sleep(0.02)  # sleeps: the worker runs it by the real clock
+            await other.arefresh()
+    return count
+
+
+@task(retries=0)
+async def outlasts_its_connections() -> None:
+    """Each step loses its connection, as by a restart of the database. Threads of steps are used again."""
+
+    def query() -> None:
+        Order.objects.count()
+        connection.connection.close()
+
+    for number in range(20):
+        await flowfabric.current_context().step(str(number), query)
 
 
 @task(schedule="0 6 1 1 *", timezone="Europe/Berlin")

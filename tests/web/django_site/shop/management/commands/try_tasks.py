@@ -2,6 +2,7 @@
 
 import faulthandler
 import json
+import threading
 import time
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -51,6 +52,7 @@ class Command(BaseCommand):
             editor.create_model(Order)
         self.place()
         self.roll_back()
+        self.share_connections()
         self.look()
         self.look_at_others()
         self.end_in_every_way()
@@ -64,6 +66,22 @@ class Command(BaseCommand):
         assert (result.return_value, result.args, result.attempts) == ("order 1 is on its way", [1], 1), (
             result
         )
+
+    def share_connections(self) -> None:
+        """Requests share one client of the store. Tasks do not disturb each other's connections to the database."""
+        results = [
+            ended(each, each.enqueue().id) for each in (tasks.reads_on, tasks.outlasts_its_connections)
+        ]
+        assert not any(each.errors for each in results), [
+            error.traceback[-90:] for each in results for error in each.errors
+        ]
+        clients = {tasks.ship.get_backend().client}
+        request = threading.Thread(target=lambda: clients.add(tasks.ship.get_backend().client))
+        request.start()
+        request.join()
+        (client,) = clients
+        client.close()
+        assert tasks.reads_on.get_result(results[0].id).return_value == 1
 
     def roll_back(self) -> None:
         with transaction.atomic():
