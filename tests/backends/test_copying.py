@@ -17,7 +17,11 @@ from flowfabric.contract.errors import Misuse, Unavailable
 from flowfabric.contract.execution import ExecutionCreated
 from flowfabric.contract.flow_graph import After, FlowMember
 from flowfabric.contract.ids import ExecutionId, Kind
+from flowfabric.contract.payloads import Payload
 from flowfabric.contract.policies import KindDefaults, KindQuota
+from flowfabric.contract.states import FrameMode
+from flowfabric.contract.step import StepDone
+from flowfabric.contract.stream import FrameInput
 from flowfabric.contract.worker import TaskDescription
 from flowfabric.engine.timers import run_due
 from tests.backends.filling import Filling
@@ -224,3 +228,29 @@ async def test_the_last_copy_reads_only_runs_that_may_differ(
     assert (report.written, report.changed) == (3, 0)
     assert loaded >= {rerun, tagged, recent} and loaded.isdisjoint(untouched)
     assert await everything(World(copy, clock)) == await everything(world)
+
+
+async def test_a_stream_that_grows_between_two_copies(pair, clock, monkeypatch) -> None:
+    """Its inputs and steps go in several writes. A run that has changed in the copy is not overwritten."""
+    monkeypatch.setattr("flowfabric.backends.copying.BYTES_AT_ONCE", 1)
+    world, there = (World(each, clock) for each in pair)
+    lease = await world.leased()
+    await world.create()
+    for number, mode in enumerate(2 * [*FrameMode], 1):
+        value = Payload(b'{"%d": 1}' % number)
+        frame = FrameInput(
+            sequence=number,
+            mode=mode,
+            payload=value,
+            ttl_ms=60_000 if mode is FrameMode.BEST_EFFORT else None,
+        )
+        await world.stream.append(lease, frames=(frame,))
+        await world.step.store(lease, steps=(StepDone(name=str(number), payload=value),))
+        assert (await copy_store(*pair)).written
+        assert await there.frames(lease.execution_id) == await world.frames(lease.execution_id)
+    assert await everything(there) == await everything(world)
+    assert not (await there.backend.maintenance.fsck()).findings
+    clock.advance(1)
+    await there.execution.complete(lease)
+    with pytest.raises(Misuse, match="is newer there"):
+        await copy_store(*pair)

@@ -155,7 +155,9 @@ class Dev:
 
 
 @contextmanager
-def dev(folder: Path, *arguments: str, app: str = APP) -> Iterator[Dev]:
+def dev(
+    folder: Path, *arguments: str, app: str = APP, variables: dict[str, str] | None = None
+) -> Iterator[Dev]:
     """Run `flowfabric dev` on a free port in a folder until the block ends."""
     (folder / "app.py").write_text(app, encoding="utf-8")
     with (folder / "dev.log").open("wb") as log:
@@ -163,7 +165,8 @@ def dev(folder: Path, *arguments: str, app: str = APP) -> Iterator[Dev]:
             [
                 sys.executable, "-m", "flowfabric", "dev", "app.py", "--listen", "127.0.0.1:0", "--json", *arguments,
             ],
-            cwd=folder, env=environment(), stdout=subprocess.PIPE, stderr=log, stdin=subprocess.DEVNULL, text=True,
+            cwd=folder, env=environment(variables), stdout=subprocess.PIPE, stderr=log,
+            stdin=subprocess.DEVNULL, text=True,
         )  # fmt: skip
         try:
             assert process.stdout is not None

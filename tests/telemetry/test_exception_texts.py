@@ -21,7 +21,7 @@ ERRORS = {
     "plain": ValueError(TEXT),
     "word": PermanentError(TEXT),
     "dashes": ValueError(f"bad key\n-----BEGIN {TEXT}\n{TEXT}"),
-    "quoting": ValueError(f'\nTraceback (most recent call last):\n  File "made.py", line 1, in f\n    {TEXT}\nKeyError'),
+    "quoting": ValueError(f'\nTraceback (most recent call last):\n  File "m.py", line 1, in f\n    {TEXT}\nKeyError'),
     "syntax": SyntaxError("invalid", ("made.py", 1, 1, TEXT)),
     "long": ValueError(f"{TEXT}\n" * 9_000),
 }

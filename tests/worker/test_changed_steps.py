@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Literal
 
 import pytest
@@ -15,7 +16,7 @@ from flowfabric.contract.errors import Misuse
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.suspension import SuspensionList, WaitpointRead
 from flowfabric.worker import Worker
-from tests.worker.rig import Rig
+from tests.worker.rig import Rig, until
 
 done: Counter[str] = Counter()
 
@@ -274,3 +275,45 @@ def test_a_worker_refuses_a_wrong_policy_in_its_environment(monkeypatch) -> None
     monkeypatch.setenv("FLOWFABRIC_ON_CHANGED_STEPS", "maybe")
     with pytest.raises(Misuse, match='FLOWFABRIC_ON_CHANGED_STEPS is "ask" or "run"'):
         Worker(None, version("pay"))
+
+
+def renaming(name: str, way: str) -> App:
+    """Make a version that pays by a step or a call of this name, and waits twice."""
+    app = App("shop")
+
+    @app.task
+    async def charge(label: str) -> str:
+        pay(label)
+        return label
+
+    @app.task(on_changed_steps="ask")
+    async def refund(ctx: Context) -> str:
+        if way == "step":
+            found = await ctx.step(name, charge.function, name)
+        else:
+            found = await ctx.call(charge.using(name=name), name)
+        await ctx.wait_for_signal("review")
+        await ctx.wait_for_signal("last")
+        return found
+
+    return app
+
+
+@pytest.mark.parametrize("way", ["step", "call"])
+@pytest.mark.parametrize("decision", ["approved", "rejected"])
+async def test_a_decision_holds_at_later_starts(rig: Rig, way: str, decision: str) -> None:
+    async def waits_for(key: str) -> bool:
+        waits = (await rig.stores.suspension.list(SuspensionList())).suspensions
+        return any(each.key == key for wait in waits for each in wait.waitpoints)
+
+    async with Worker(rig.stores, renaming("old", way)):
+        run = await rig.submit("refund")
+        await until(partial(waits_for, "review"))
+    async with Worker(rig.stores, renaming("new", way)):
+        for key in ("review", "new: new or renamed", "last"):
+            await until(partial(waits_for, key))
+            await rig.answer(run, key, name=decision)
+        result = (await rig.result(run)).result.data
+    assert (result, done) == (
+        (b'"old"', {"old": 1}) if decision == "approved" else (b'"new"', {"old": 1, "new": 1})
+    )

@@ -18,11 +18,6 @@ class Inside(Protocol):
     Errors of the connection itself are the driver's own: what becomes of the transaction is for the application.
     """
 
-    @property
-    def is_async(self) -> bool:
-        """Whether the connection is awaited; the methods that match are to be used."""
-        ...
-
     async def now_ms(self) -> int:
         """Return the store's time."""
         ...

@@ -37,8 +37,3 @@ class Again(Exception):
         super().__init__(code)
         self.code = code
         self.details = details
-
-    @property
-    def value(self) -> str:
-        """The first detail."""
-        return text(self.details[1])

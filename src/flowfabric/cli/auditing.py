@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from typing import Annotated
 
 from flowfabric.cli import output
 from flowfabric.cli.command import Session
-from flowfabric.cli.listing import LIMIT_DEFAULT
-from flowfabric.cli.options import Limit, milliseconds, option
+from flowfabric.cli.listing import LIMIT_DEFAULT, read_since
+from flowfabric.cli.options import Limit, option
 from flowfabric.contract import limits
 from flowfabric.contract.audit import AuditList
 from flowfabric.contract.paging import read_up_to
@@ -21,17 +20,19 @@ async def audit(
     actor: Annotated[Text, option("--by NAME", "The name of the token or person.")] = None,
     operation: Annotated[Text, option("--operation NAME", "Such as lane.set_state, lane or login.")] = None,
     contains: Annotated[Text, option("--about TEXT", "Such as the id of a run, or a queue.")] = None,
-    since: Annotated[Text, option("--since TIME", "How far back, such as 7d.")] = None,
+    since: Annotated[Text, option("--since TIME", "How far back, such as 7d, or 2026-01-31.")] = None,
     limit: Limit = LIMIT_DEFAULT,
 ) -> None:
     """Show the changes made through a server, newest first. With --json: one line for each, for other programs."""
 
-    from_ms = time.time_ns() // 1_000_000 - milliseconds(since, "--since") if since else 0
+    from_ms = await read_since(session, since or None) or 0
     client = await session.client()
     query = AuditList(
-        actor=actor, operation=operation, contains=contains, from_ms=max(0, from_ms), limit=limits.PAGE_MAX
+        actor=actor, operation=operation, contains=contains, from_ms=from_ms, limit=limits.PAGE_MAX
     )
-    found, _ = await read_up_to(limit, client.stores.audit.list, query, lambda page: page.entries)
+    found, more = await read_up_to(limit, client.stores.audit.list, query, lambda page: page.entries)
+    if more is not None:
+        output.note(f"these are the latest {limit:,}, and there may be more: raise --limit")
     if session.as_json:
         for entry in found:
             output.document(entry)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable
+from contextlib import suppress
 from datetime import datetime
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from flowfabric.cli import known, output
 from flowfabric.cli.command import Session
@@ -15,9 +16,9 @@ from flowfabric.cli.options import NamespaceName, argument, option
 from flowfabric.cli.reading import read_payload
 from flowfabric.cli.submitting import FairnessKey, Input, Lane, Priority, Tags, Unchecked, Weight, read_pairs
 from flowfabric.contract import ids, limits
-from flowfabric.contract.errors import ScheduleNotFound
+from flowfabric.contract.errors import Corrupt, ScheduleNotFound
 from flowfabric.contract.paging import pages
-from flowfabric.contract.payloads import JSON_CONTENT_TYPE
+from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.schedule import (
     CatchUp,
     Overlap,
@@ -32,6 +33,7 @@ from flowfabric.contract.schedule import (
     ScheduleTrigger,
 )
 from flowfabric.contract.timetable import named_zone, time_zone
+from flowfabric.contract.transient import suppress_refusal
 
 if TYPE_CHECKING:
     from flowfabric.client.facade import Client
@@ -42,6 +44,10 @@ OverlapWord = Annotated[
     str, option("--overlap WORD", "While the last run goes on: skip, queue, cancel or allow.")
 ]
 CatchUpWord = Annotated[str, option("--catch-up WORD", "After a pause: none, latest or all, up to 100.")]
+_FLAGS: Final = {"kind": "--task", "lane": "--queue", "tags": "--tag"} | {
+    name: f"--{name.replace('_', '-')}"
+    for name in ("timezone", "input", "overlap", "catch_up", "priority", "fairness_key", "weight")
+}
 
 
 async def list_(session: Session, namespace: NamespaceName = "default") -> None:
@@ -115,7 +121,7 @@ async def set_(  # noqa: PLR0913, PLR0917 -- options, each given by name on the 
     unchecked: Unchecked = False,
     namespace: NamespaceName = "default",
 ) -> None:
-    """Have a task run by the clock: make the schedule of this name, or change it."""
+    """Have a task run by the clock: make the schedule of this name, or replace all its options."""
     from flowfabric.client.schedules import word_of
 
     command = ScheduleSet(
@@ -137,7 +143,10 @@ async def set_(  # noqa: PLR0913, PLR0917 -- options, each given by name on the 
     client = await session.client(creates=True)
     if not unchecked:
         await check_fits(client, namespace, command.kind, command.input, "--input")
+    reset = await _find_reset_options(client, command)
     reply = await client.stores.schedule.set(command)
+    if reset:
+        output.note(f"these options are back at their defaults: {', '.join(reset)}")
     if session.as_json:
         output.document(reply)
         return
@@ -208,6 +217,21 @@ async def delete(session: Session, name: Name, namespace: NamespaceName = "defau
 
 
 # Shared parts -------------------------------------------------------------------------------------------------------
+
+
+async def _find_reset_options(client: Client, command: ScheduleSet) -> list[str]:
+    """Name the options that a schedule has, and loses by this command."""
+    plain = ScheduleSet(name=command.name, kind=ids.Kind(command.name), expression="", input=Payload(b"{}"))
+    with suppress_refusal(), suppress(Corrupt):  # it is new, or this program may not read it
+        former = await client.stores.schedule.describe(
+            ScheduleDescribe(name=command.name, namespace=command.namespace)
+        )
+        return [
+            flag
+            for name, flag in _FLAGS.items()
+            if getattr(former, name) != getattr(command, name) == getattr(plain, name)
+        ]
+    return []
 
 
 async def _read_all(client: Client, namespace: str) -> list[ScheduleInfo]:

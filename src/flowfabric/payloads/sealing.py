@@ -23,6 +23,7 @@ import msgspec
 from flowfabric.contract.errors import Corrupt
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, SEALED_TEXT, Payload
+from flowfabric.contract.summary import NULL_SENTINEL
 from flowfabric.payloads.keys import Key, Keys
 from flowfabric.payloads.storage import PIECE_BYTES, in_pieces
 
@@ -120,8 +121,8 @@ def seal_patch(data: bytes, run: ExecutionId, key: Key) -> bytes:
     def seal_one(value: object) -> object:
         if isinstance(value, dict):
             return {name: seal_one(each) for name, each in cast("dict[str, object]", value).items()}
-        if value is None:  # removes something
-            return None
+        if value in (None, NULL_SENTINEL):  # the server acts on these
+            return value
         return f"`$flowfabric:{seal(Payload(msgspec.json.encode(value)), Field('text', '', run), key)}`"
 
     return msgspec.json.encode(seal_one(msgspec.json.decode(data)))

@@ -162,7 +162,9 @@ def _without_exception_texts(logger: Any, method: str, event: Any) -> Any:
         return event
     if event.get("origin") == "asyncio":  # its further lines quote the exception
         event["event"] = event["event"].partition("\n")[0]
-    return ExceptionRenderer(lambda info: format_origins(find_origins(info[1])))(logger, method, event)
+    return ExceptionRenderer(lambda exc_info: format_origins(find_origins(exc_info[1])))(
+        logger, method, event
+    )
 
 
 def _for_people(_logger: Any, _method: str, event: Any) -> Any:

@@ -194,11 +194,6 @@ class Inside:
         self._way = way
         self._schema = schema
 
-    @property
-    def is_async(self) -> bool:
-        """Whether the connection is awaited."""
-        return isinstance(self._way, AsyncConnection)
-
     async def now_ms(self) -> int:
         """Return the store's time."""
         return await self._go(now())
