@@ -6,7 +6,7 @@ import asyncio
 import os
 import signal
 from collections.abc import AsyncGenerator, Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from typing import Any, Final
 
 import msgspec
@@ -157,35 +157,35 @@ class _Events(Response):
             return StreamingResponse(self._events(after), media_type="text/event-stream", headers=headers)
 
     async def _events(self, after: str | None) -> AsyncGenerator[bytes]:
-        async with aclosing(self._run.stream(start=after, markers=True, called=self._is_whole)) as frames:
-            waiting = asyncio.ensure_future(anext(frames, None))
-            try:
-                silent_s = 0.0
-                while not _is_stopping():
-                    await asyncio.wait({waiting}, timeout=LOOK_EVERY_S)
-                    if waiting.done():
-                        try:
-                            frame = waiting.result()
-                            written_again = await self._again(frame)
-                        except FlowFabricError:  # the browser comes back, and is told then what is wrong
-                            return
-                        for again in written_again:
-                            yield again
-                        if frame is None:
-                            state = (await self._run.state()).value
-                            yield _event(END, msgspec.json.encode(state), END)
-                            return
-                        if frame.frame_type != ATTEMPT_STARTED:
-                            yield _event(
-                                frame.frame_type, self._with_task_name(frame, _data(frame)), frame.cursor
-                            )
-                        waiting, silent_s = asyncio.ensure_future(anext(frames, None)), 0.0
-                    elif (silent_s := silent_s + LOOK_EVERY_S) >= HEARTBEAT_S:
-                        yield b": waiting\n\n"
-                        silent_s = 0.0
-            finally:
-                waiting.cancel()
-                await asyncio.wait({waiting})
+        frames = self._run.stream(start=after, markers=True, called=self._is_whole)
+        waiting = asyncio.ensure_future(anext(frames, None))
+        try:
+            silent_s = 0.0
+            while not _is_stopping():
+                await asyncio.wait({waiting}, timeout=LOOK_EVERY_S)
+                if waiting.done():
+                    try:
+                        frame = waiting.result()
+                        written_again = await self._again(frame)
+                    except FlowFabricError:  # the browser comes back, and is told then what is wrong
+                        return
+                    for again in written_again:
+                        yield again
+                    if frame is None:
+                        state = (await self._run.state()).value
+                        yield _event(END, msgspec.json.encode(state), END)
+                        return
+                    if frame.frame_type != ATTEMPT_STARTED:
+                        yield _event(
+                            frame.frame_type, self._with_task_name(frame, _data(frame)), frame.cursor
+                        )
+                    waiting, silent_s = asyncio.ensure_future(anext(frames, None)), 0.0
+                elif (silent_s := silent_s + LOOK_EVERY_S) >= HEARTBEAT_S:
+                    yield b": waiting\n\n"
+                    silent_s = 0.0
+        finally:
+            # Once the browser has left, Starlette cancels every await of this task.
+            await asyncio.shield(_close(frames, waiting))
 
     def _with_task_name(self, frame: RunFrame, data: bytes) -> bytes:
         """Say who has written something, where that may be several."""
@@ -227,6 +227,12 @@ class _Events(Response):
         former = self._tries.get((frame.execution_id, step), 1)
         self._tries[frame.execution_id, step] = number
         return number > former
+
+
+async def _close(frames: AsyncGenerator[RunFrame], reading: asyncio.Future[Any]) -> None:
+    reading.cancel()
+    await asyncio.gather(reading, return_exceptions=True)
+    await frames.aclose()
 
 
 def _event(name: str, data: bytes, cursor: str) -> bytes:

@@ -11,7 +11,7 @@ import pytest
 from fastapi import BackgroundTasks, FastAPI, Response, WebSocket
 from starlette.testclient import TestClient
 
-from flowfabric import App, Context, FlowFabricError
+from flowfabric import App, Context, FlowFabricError, connect
 from flowfabric.fastapi import FlowFabric, answer_error, lifespan, run_events
 
 tasks = App("shop")
@@ -183,3 +183,18 @@ def test_events_keep_cookies_and_background_tasks(tmp_path) -> None:
         response = client.get("/own")
     assert "event: end" in response.text and "content-length" not in response.headers
     assert (response.cookies["seen"], done) == ("yes", ["after"])
+
+
+@pytest.mark.parametrize("called", [False, True])
+async def test_a_browser_that_leaves_is_no_error(called) -> None:
+    async def receive():
+        for _ in range(rounds):
+            await asyncio.sleep(0)
+        return {"type": "http.disconnect"}
+
+    async with connect("sqlite:///:memory:") as ff:
+        run = await ff.submit(write)
+        for rounds in range(0, 60, 3):  # noqa: B007 -- `receive` reads it
+            sent = asyncio.Queue()
+            await run_events(run, called=called)({"type": "http", "headers": []}, receive, sent.put)
+        assert sent.get_nowait()["status"] == 200

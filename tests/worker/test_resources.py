@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from flowfabric import App, Context, Misuse, SyncContext
+from flowfabric import App, Context, Misuse, SyncContext, current_context
 from flowfabric.worker import Worker
 from tests.worker.rig import Rig
 
@@ -127,3 +127,22 @@ async def test_each_app_has_its_own(rig: Rig) -> None:
     async with Worker(rig.stores, whole):
         found = [(await rig.run(task)).result.data for task in whole]
     assert found == [b'"billing"', b'"mail"', b'"mail"']
+
+
+async def test_a_resource_that_an_attempt_opens_belongs_to_no_run(rig: Rig) -> None:
+    app, seen = App("late"), []
+
+    @app.resource
+    async def numbers() -> AsyncIterator[int]:
+        seen.append(current_context())
+        if len(seen) == 1:
+            raise ConnectionError
+        yield 7
+
+    @app.task
+    async def use(ctx: Context) -> int:
+        return ctx.resource(int)
+
+    async with Worker(rig.stores, app):
+        assert (await rig.run(use)).result.data == b"7"
+    assert seen == [None, None]

@@ -7,6 +7,7 @@ import inspect
 import typing
 from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from contextvars import Context, copy_context
 from typing import Any, TypeVar
 
 import msgspec
@@ -55,6 +56,8 @@ class Resources:
 
     def __init__(self, resources: Iterable[Resource]) -> None:
         self._resources: tuple[Resource, ...] = tuple(dict.fromkeys(resources))
+        self._variables: Context = copy_context()
+        """The worker's. An attempt may open a resource, whose tasks must not stay in that run."""
         self._values: dict[Resource, Any] = {}
         self._opening: asyncio.Future[None] | None = None
         self._keeper: asyncio.Task[None] | None = None
@@ -83,7 +86,9 @@ class Resources:
             loop = asyncio.get_running_loop()
             self._opening = loop.create_future()
             # A context manager is left in the task that entered it.
-            self._keeper = loop.create_task(self._keep(self._opening), name="flowfabric-resources")
+            self._keeper = loop.create_task(
+                self._keep(self._opening), name="flowfabric-resources", context=self._variables.copy()
+            )
         await asyncio.shield(self._opening)
 
     async def open_early(self) -> None:
