@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import dropwhile
 from typing import Any
 
 from tests.simulator.history import History
@@ -58,7 +59,15 @@ def check_work(outcome: Outcome, history: History) -> None:
         raised = (each.epoch for each in history.notes["raises"] if each.run == rerun.run)
         is_retry = begun and any(rerun.epoch < epoch < begun[0].epoch for epoch in raised)
         has_failed = begun and begun[0].name not in ended
-        if begun and ended.get(begun[0].name, 0) < ended[PIVOT] and not (is_retry and has_failed):
+        writes = (each for each in history.requested("step.store") if each.execution_id == rerun.run)
+        names = [step.name for each in writes if each.fence.lease_epoch <= rerun.epoch for step in each.steps]
+        was_beside = begun and f"{begun[0].name}: given up" in dropwhile(PIVOT.__ne__, names)
+        if (
+            begun
+            and ended.get(begun[0].name, 0) < ended[PIVOT]
+            and not (is_retry and has_failed)
+            and not was_beside
+        ):
             history.violate("a rerun repeats an earlier step", begun[0], rerun.run)
         # A called run that an operator has started over may have lost its result.
         is_touched = any(
