@@ -16,7 +16,9 @@ from urllib.parse import quote, urlencode
 
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
+from django.core.signals import setting_changed
 from django.db import connections, transaction
+from django.dispatch import receiver
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
@@ -185,6 +187,13 @@ class Backend(BaseTaskBackend):
         if status == TaskResultStatus.SUCCESSFUL:
             set_fields(result, _return_value=run.result())
         return result
+
+
+@receiver(setting_changed)
+def _forget_clients(setting: str, **_: object) -> None:
+    """A test that overrides TASKS gets new backends, and so a new store in memory."""
+    if setting == "TASKS":
+        _clients.clear()
 
 
 def find_backends(alias: str | None = None) -> list[Backend]:

@@ -9,6 +9,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
+from django.conf import settings
 from django.core.management.base import BaseCommand
 from django.db import connection, transaction
 from django.test import RequestFactory, override_settings
@@ -82,6 +83,9 @@ class Command(BaseCommand):
         (client,) = clients
         client.close()
         assert tasks.reads_on.get_result(results[0].id).return_value == 1
+        client = tasks.ship.get_backend().client
+        with override_settings(TASKS=settings.TASKS):
+            assert tasks.ship.get_backend().client is not client
 
     def roll_back(self) -> None:
         with transaction.atomic():
