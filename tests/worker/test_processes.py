@@ -110,6 +110,11 @@ async def test_sigterm_lets_handlers_finish(tmp_path: Path, task: Any) -> None:
         assert pid == process.pid
         process.send_signal(signal.SIGTERM)
         await logged_event(process, "worker_drains")
+
+        async def is_draining() -> bool:
+            return all(each.draining for each in (await rig.stores.worker.list(WorkerList())).workers)
+
+        await until(is_draining)  # a claim that was under way at the signal is written before this
         later = await rig.submit(process_app.quick, number=1)
         (tmp_path / "go").touch()
         code, logged = await ended(process)
