@@ -27,7 +27,7 @@ def remove(partial: Path) -> None:
 def publish(partial: Path, destination: Path) -> int:
     """Give the finished copy its name, durably, without replacing anything; return its size."""
     size = partial.stat().st_size
-    _sync(partial)
+    sync_path(partial)
     try:
         os.link(partial, destination)
     except FileExistsError as error:
@@ -36,11 +36,12 @@ def publish(partial: Path, destination: Path) -> int:
         # No hard links here.
         partial.rename(destination)
     with contextlib.suppress(OSError):  # not every file system syncs folders
-        _sync(partial.parent)
+        sync_path(partial.parent)
     return size
 
 
-def _sync(path: Path) -> None:
+def sync_path(path: Path) -> None:
+    """Write a file, or the names in a folder, through to the disk."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)

@@ -38,7 +38,7 @@ def as_enqueued(task: Task, backend: str, queue: str, priority: int) -> Task:
 
 
 _RAISED: Final = re.compile(
-    r'^( +\| |)  File ".*\n(?:\1  (?!File ").*\n)*+\1([A-Za-z_][\w.]*)(?::|$)', re.MULTILINE
+    r'^( +\| |)  File ".*\n(?:\1  (?!File ").*\n)*\1([A-Za-z_][\w.]*)(?::|$)', re.MULTILINE
 )
 """The type of an exception in a traceback, after its last frame."""
 

@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, TypeVar
 
+from flowfabric.backends.copies import sync_path
 from flowfabric.contract.errors import Misuse, Unavailable
 from flowfabric.contract.ids import mint_uuid
 from flowfabric.payloads.storage import PIECE_BYTES
@@ -52,14 +53,14 @@ class Folder:
             raise FileNotFoundError(2, "there is no such folder: make it, or mount it")
         with suppress(FileExistsError):
             unfinished.parent.mkdir()
-            _sync(self._root)
+            sync_path(self._root)
         return unfinished.open("wb")
 
     def _finish(self, file: IO[bytes], unfinished: Path, path: Path) -> None:
         file.flush()
         os.fsync(file.fileno())
         unfinished.replace(path)
-        _sync(path.parent)
+        sync_path(path.parent)
 
     async def read(self, path: str) -> AsyncIterator[bytes | memoryview]:
         """Yield a value in pieces. Raises: `FileNotFoundError`."""
@@ -117,11 +118,3 @@ class Folder:
 
 class _MissingValue(Exception):
     """The folder is there, and the value is not."""
-
-
-def _sync(folder: Path) -> None:
-    opened = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(opened)
-    finally:
-        os.close(opened)
