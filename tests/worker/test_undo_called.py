@@ -502,3 +502,38 @@ async def test_an_outage_does_not_cut_the_replay_of_an_undoing_short(ff: Lab, mo
     await ff.backend.lane.set_state(RESUME)
     await ff.advance(minutes=1)
     assert undone() == ["release hotel", "release flight"]
+
+
+@app.task
+async def doomed(ctx: Context, way: str) -> None:
+    async def book_at_last() -> None:
+        if way == "second try" and "bus" not in broken:
+            broken.add("bus")
+            raise ConnectionError
+
+    await both(ctx, "visa")
+    if way == "call":
+        await ctx.call(quote.using(name="ride"))
+    else:
+        await ctx.using(retries=1).step("ride", book_at_last)
+    await ctx.undo("ride", release, "ride")
+    raise PermanentError("sold out")
+
+
+@pytest.mark.parametrize(
+    ("way", "entry"),
+    [("call", "ride"), *((way, "to undo: 1 ride") for way in ("call", "first try", "second try"))],
+)
+async def test_a_cancel_between_the_work_and_its_registration(ff: Lab, way: str, entry: str) -> None:
+    """The work is undone, also if the task would have failed afterwards."""
+    store, cancelled = ff.backend.step.store, []
+
+    async def cancel_first(command: Any) -> Any:
+        if not cancelled and any(step.name == entry for step in command.steps):
+            cancelled.append(await ff.client.run(command.execution_id).cancel())
+        return await store(command)
+
+    ff.backend.step.store = cancel_first
+    await ff.submit(doomed, way=way)
+    await ff.advance(hours=1)
+    assert cancelled and undone() == ["release ride", "release visa"]
