@@ -145,12 +145,10 @@ def _find_usage(answer: _Answer) -> dict[str, Any]:
 
 def _count_tokens(usage: dict[str, Any]) -> tuple[float, float]:
     """Return the tokens read, with cached ones, and the tokens written, with reasoning."""
-    read = _amount(usage, "input_tokens", "prompt_tokens", "prompt_token_count") + _amount(
-        usage, "tool_use_prompt_token_count"
-    )
-    wrote = _amount(usage, "output_tokens", "completion_tokens", "candidates_token_count") + _amount(
-        usage, "thoughts_token_count"
-    )
+    read = _amount(usage, "input_tokens", "prompt_tokens", "prompt_token_count")
+    read += _amount(usage, "tool_use_prompt_token_count")
+    wrote = _amount(usage, "output_tokens", "completion_tokens", "candidates_token_count")
+    wrote += _amount(usage, "thoughts_token_count")
     whole = _amount(usage, "total_tokens", "tokens")
     # Anthropic and Bedrock count cached tokens apart. Gateways copy these fields beside counts that include them.
     if "prompttokens" not in usage and not 0 < whole <= read + wrote:
@@ -172,9 +170,9 @@ def _count_tool_calls(answer: _Answer) -> int:
     choice = choices[0] if choices else _read(answer.output, _Choice)
     for message in filter(None, (choice and choice.message, _read(answer.message, _Message), answer)):
         # LangChain has a call in both places.
-        if count := len(_read(message.tool_calls, list[msgspec.Raw]) or ()) or _count_calls_in(
-            _read(message.content, list[_Part])
-        ):
+        if listed := _read(message.tool_calls, list[msgspec.Raw]):
+            return len(listed)
+        if count := _count_calls_in(_read(message.content, list[_Part])):
             return count
     return _count_calls_in(candidates[0].content.parts if candidates else _read(answer.output, list[_Part]))
 
@@ -186,9 +184,9 @@ def _count_calls_in(parts: list[_Part] | None) -> int:
     )
 
 
-def find_counted(use: ModelUse | None, inner: Sequence[ModelUse]) -> Counted:
+def find_counted(use: ModelUse, inner: Sequence[ModelUse]) -> Counted:
     """Say how much of a result's use is counted: it may have the tokens of one of these answers, or of them all."""
-    if use is None or not inner:
+    if not inner:
         return ""
     tokens = use.input_tokens, use.output_tokens
     same = [each for each in (*inner, add(inner)) if (each.input_tokens, each.output_tokens) == tokens]
@@ -197,9 +195,9 @@ def find_counted(use: ModelUse | None, inner: Sequence[ModelUse]) -> Counted:
     return "tokens" if use.cost_usd and not any(each.cost_usd for each in same) else "all"
 
 
-def without_counted(use: ModelUse | None, counted: Counted) -> tuple[ModelUse, ...]:
+def without_counted(use: ModelUse, counted: Counted) -> tuple[ModelUse, ...]:
     """Return the part of a step's use that counts for this step, if there is one."""
-    if use is None or counted == "all":
+    if counted == "all":
         return ()
     return (ModelUse(model=use.model, cost_usd=use.cost_usd) if counted else use,)
 

@@ -44,9 +44,9 @@ def _count_cancel(command: Any, reply: Any, _seconds: float) -> None:
 
 
 def _count_fail(command: Any, reply: Any, _seconds: float) -> None:
-    outcome = "retry" if isinstance(reply, RetryScheduled) else "error"
-    metrics.attempt_ended(
-        _lane(command), "timeout" if command.failure_class is FailureClass.TIMEOUT else outcome
+    is_timeout = command.failure_class is FailureClass.TIMEOUT
+    metrics.attempt_failed(
+        _lane(command), is_timeout=is_timeout, is_final=not isinstance(reply, RetryScheduled)
     )
 
 

@@ -156,10 +156,10 @@ def _standard(name: str) -> Any:
 
 def _without_exception_texts(logger: Any, method: str, event: Any) -> Any:
     """Leave out the messages of a line's exception, if the setting says so."""
-    from structlog.processors import ExceptionRenderer
-
     if "exc_info" not in event or are_included():
         return event
+    from structlog.processors import ExceptionRenderer
+
     if event.get("origin") == "asyncio":  # its further lines quote the exception
         event["event"] = event["event"].partition("\n")[0]
     return ExceptionRenderer(lambda exc_info: format_origins(find_origins(exc_info[1])))(

@@ -154,6 +154,11 @@ def attempt_ended(lane: str, outcome: str) -> None:
     _series(ATTEMPTS, lane_label(lane), outcome).inc()
 
 
+def attempt_failed(lane: str, *, is_timeout: bool, is_final: bool) -> None:
+    """Count a failed attempt. A timeout counts as one even if a retry follows."""
+    attempt_ended(lane, "timeout" if is_timeout else "error" if is_final else "retry")
+
+
 def grant_used(lane: str, seconds: float) -> None:
     """Count the use of a grant and its time."""
     CLAIM_SECONDS.labels(lane_label(lane)).observe(seconds)
