@@ -10,7 +10,7 @@ reply up to somewhere after a number of its events; `Cut.BUSY` answers for the s
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -65,6 +65,8 @@ class CuttingProxy:
     """Larger bodies are refused, as proxies do that have a limit."""
     refused: list[int] = field(default_factory=list)
     """How large those were."""
+    intercept: Callable[[str, bytes], bytes | None] = lambda line, body: None
+    """Returns the proxy's own answer to a request, if it has one."""
     _news: asyncio.Event = field(default_factory=asyncio.Event)
     _plans: list[_Plan] = field(default_factory=list)
 
@@ -98,6 +100,14 @@ class CuttingProxy:
                 return plan
         return None
 
+    def _answer_itself(self, plan: _Plan | None, line: str, body: bytes) -> bytes | None:
+        if plan is not None and plan.cut in (Cut.BUSY, Cut.ABSENT):
+            return BUSY if plan.cut is Cut.BUSY else ABSENT
+        if self.body_max is not None and len(body) > self.body_max:
+            self.refused.append(len(body))
+            return TOO_LARGE
+        return self.intercept(line, body)
+
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Carry one connection."""
         up_writer: asyncio.StreamWriter | None = None
@@ -111,13 +121,8 @@ class CuttingProxy:
                 plan = self._plan_for(line)
                 if plan is not None and plan.cut is Cut.REQUEST:
                     return
-                if plan is not None and plan.cut in (Cut.BUSY, Cut.ABSENT):
-                    writer.write(BUSY if plan.cut is Cut.BUSY else ABSENT)
-                    await writer.drain()
-                    continue
-                if self.body_max is not None and len(body) > self.body_max:
-                    self.refused.append(len(body))
-                    writer.write(TOO_LARGE)
+                if own := self._answer_itself(plan, line, body):
+                    writer.write(own)
                     await writer.drain()
                     continue
                 up_writer.write(head + body)

@@ -288,7 +288,7 @@ def answer(status: str, body: bytes, *headers: str, kind: str = "application/jso
         (answer("302 Found", b"", "location: http://127.0.0.1:1/"), Misuse, "redirects"),
         (answer("404 Not Found", b"<h1>nginx</h1>", kind="text/html"), Misuse, "status 404"),
         (answer("502 Bad Gateway", b"<h1>bad</h1>", kind="text/html"), OutcomeUnknown, "status 502"),
-        (answer("503 Busy", b"<h1>busy</h1>", kind="text/html"), Unavailable, "status 503"),
+        (answer("503 Busy", b"<h1>busy</h1>", kind="text/html"), OutcomeUnknown, "status 503"),
         (answer("200 OK", b"<h1>welcome</h1>", kind="text/html"), Misuse, "cannot be understood"),
         (answer("200 OK", b'{"lane": 7}'), Misuse, "cannot be understood"),
         (answer("200 OK", b" " * 2_000), Misuse, "larger than 1000 bytes"),

@@ -151,7 +151,8 @@ async def freeze_server(cluster: Cluster, chance: random.Random, seconds: float)
 
 async def lossy_network(cluster: Cluster, chance: random.Random, seconds: float) -> None:
     requests, answers = chance.choice([(0.02, 0.1), (0.1, 0.2), (0.0, 0.05), (0.0, 0.5)])
-    await _set_for(seconds, cluster.network, lost_requests=requests, lost_answers=answers)
+    rejected = chance.choice([0.0, 0.05, 0.3])
+    await _set_for(seconds, cluster.network, lost_requests=requests, lost_answers=answers, rejected=rejected)
 
 
 async def slow_network(cluster: Cluster, chance: random.Random, seconds: float) -> None:
@@ -236,7 +237,8 @@ async def hiccups(cluster: Cluster, chance: random.Random, seconds: float) -> No
     """Refuse a statement or lose an answer now and then. That excuses hardly any check: it happens every day."""
     rare = {"refused": 0.02, "refusal": chance.choice([ResourceExhausted, Unavailable]), "unknown": 0.02}
     await asyncio.gather(
-        _set_for(seconds, cluster.store, **rare), _set_for(seconds, cluster.network, lost_answers=0.02)
+        _set_for(seconds, cluster.store, **rare),
+        _set_for(seconds, cluster.network, lost_answers=0.02, rejected=0.02),
     )
 
 

@@ -17,7 +17,15 @@ from typing import Any
 from flowfabric.client import http, transport
 from flowfabric.client.following import follow_by_polling
 from flowfabric.contract import ids
-from flowfabric.contract.errors import FlowFabricError, OutcomeUnknown, Unavailable, own_copy
+from flowfabric.contract.errors import (
+    FlowFabricError,
+    Forbidden,
+    Misuse,
+    OutcomeUnknown,
+    Unauthorized,
+    Unavailable,
+    own_copy,
+)
 from flowfabric.server.app import InternalError
 from flowfabric.server.requests import ClientGone
 from tests.simulator.commits import watching
@@ -25,6 +33,14 @@ from tests.simulator.history import Call, History
 from tests.simulator.loop import PROCESS, Loop, Process, now
 
 LATENCY_S = 0.001
+REJECTIONS = (
+    Unauthorized(),
+    Forbidden(scope="work"),
+    Misuse("a proxy answered", http_status=403),
+    InternalError(),
+)
+STARTING = ("worker.register", "schedule.publish")
+"""A worker ends if it is rejected at its start."""
 
 
 class Network:
@@ -40,6 +56,8 @@ class Network:
         self.cut: dict[Process, str] = {}
         """Processes that reach no server: their connections are `refused`, or stay `silent`."""
         self.lost_requests = self.lost_answers = 0.0
+        self.rejected = 0.0
+        """The share of workers' requests that get an answer of `REJECTIONS`."""
         self.latency_s = LATENCY_S
         self.strays = self.stray_s = 0.0
         """The share of requests that arrive after their connection has broken, and how late at most."""
@@ -101,6 +119,10 @@ class Exchange:
             return
         if cut == "refused" or not network.servers:
             self.resolve(transport.Trouble(Unavailable("connection refused"), sent=False))
+            return
+        is_working = self.sender.name.startswith("worker") and self.operation.name not in STARTING
+        if network.rejected and is_working and network.random.random() < network.rejected:
+            self.resolve(network.random.choice(REJECTIONS))
             return
         if self.sender.is_dead:
             self.hang_up()

@@ -45,7 +45,7 @@ from flowfabric.contract.flow import FlowCreate, FlowStore
 from flowfabric.contract.ids import ClaimId, ExecutionId
 from flowfabric.contract.lane import LaneStore
 from flowfabric.contract.lease import LeaseClaim, LeasesClaimed, LeaseStore
-from flowfabric.contract.manifest import Scope
+from flowfabric.contract.manifest import Repeatable, Scope
 from flowfabric.contract.notice import NoticeStore
 from flowfabric.contract.operations import OPERATIONS, Operation
 from flowfabric.contract.quota import QuotaStore
@@ -54,6 +54,7 @@ from flowfabric.contract.signal import SignalStore
 from flowfabric.contract.step import StepStore
 from flowfabric.contract.stream import FramePage, StreamAppend, StreamStore, StreamTail
 from flowfabric.contract.suspension import SuspensionStore
+from flowfabric.contract.transient import FOREIGN_STATUS
 from flowfabric.contract.worker import WorkerStore
 from flowfabric.deadlines import within
 from flowfabric.version import VERSION
@@ -345,9 +346,12 @@ class HttpStores:
             answer = await self._joiner.exchange(operation, command, timeout_s, long=long)
             if 200 <= answer.status < 300:
                 return answer
-            fewer = older.without_refused(self._capabilities, command, self._error(answer, operation.name))
+            error = partial(
+                self._error, answer, operation.name, is_change=operation.repeatable is not Repeatable.READ
+            )
+            fewer = older.without_refused(self._capabilities, command, error())
             if fewer is None:
-                raise _as_trouble(self._error(answer, operation.name), answer)
+                raise _as_trouble(error(), answer)
             self._capabilities, command = fewer, self._older.fit(command, fewer)
 
     def _was_sent(self, command: LeaseClaim) -> bool:
@@ -407,18 +411,21 @@ class HttpStores:
             found = decode(answer.body)
         except (msgspec.DecodeError, UnicodeDecodeError, FlowFabricError) as error:
             raise Misuse(
-                f"the server's reply cannot be understood ({error}): are its version and this client's the same?"
+                f"the server's reply cannot be understood ({error}): are its version and this client's the same?",
+                http_status=answer.status,
             ) from error
         self._is_known = True
         return found
 
-    def _error(self, answer: Answer, what: str) -> FlowFabricError:
+    def _error(self, answer: Answer, what: str, *, is_change: bool = False) -> FlowFabricError:
         status, base = answer.status, self.url
         if 300 <= status < 400:
-            return Misuse(f"{base} redirects {what} elsewhere: give the server's own URL", url=base)
+            return Misuse(
+                f"{base} redirects {what} elsewhere: give the server's own URL", url=base, http_status=status
+            )
         if answer.content_type == "application/json":
             error = wire.decode_error(status, answer.body)
-            is_ours = "http_status" not in error.details
+            is_ours = FOREIGN_STATUS not in error.details
             if is_ours and (
                 not isinstance(error, Unauthorized) or error.message != default_message(Unauthorized)
             ):
@@ -438,12 +445,13 @@ class HttpStores:
                 url=base,
             )
         message = f"{base} answered {what} with status {status}, and not as a FlowFabric server: is it one?"
-        # Some proxies know no such place while the server behind them is being replaced.
-        if status in (408, 425, 429, 503) or (status == 404 and self._is_known):
-            return Unavailable(message, url=base)
-        if status >= 500:
+        # Also 503: some proxies say so when the server has taken a request, and then broke off or was slow.
+        if status >= 500 and is_change:
             return OutcomeUnknown(message, url=base)
-        return Misuse(message, url=base)
+        # Some proxies know no such place while the server behind them is being replaced.
+        if status >= 500 or status in (408, 425, 429) or (status == 404 and self._is_known):
+            return Unavailable(message, url=base)
+        return Misuse(message, url=base, http_status=status)
 
     # Following a stream -------------------------------------------------------------------------------------------
 

@@ -34,7 +34,7 @@ from flowfabric.contract.lease import LeaseClaim, LeaseClaimGranted
 from flowfabric.contract.operations import Operation, Repeatable
 from flowfabric.contract.schedule import ScheduleTrigger
 from flowfabric.contract.signal import SignalDecide, SignalDeliver, SignalSend
-from flowfabric.contract.transient import TRANSIENT
+from flowfabric.contract.transient import TRANSIENT, is_rejection
 
 BACKOFF_FIRST_S: Final = 0.05
 BACKOFF_MAX_S: Final = 2.0
@@ -141,12 +141,13 @@ def check_items(reply: ExecutionsCreated) -> None:
 async def answer_to(sending: Awaitable[Reply], unknown: FlowFabricError | None) -> Reply:
     """Await a sending; `unknown` is the error of an earlier one that may have been carried out.
 
-    Raises: `unknown` instead of the refusal of a closed queue. The earlier request may arrive once it is open again.
+    Raises: `unknown` instead of a rejection, and of the refusal of a closed queue: the earlier request may arrive once
+    that is open again.
     """
     try:
         reply = await sending
-    except LaneNotAccepting as error:
-        if unknown is None:
+    except FlowFabricError as error:
+        if unknown is None or not (isinstance(error, LaneNotAccepting) or is_rejection(error)):
             raise
         raise unknown from error
     if unknown is not None and isinstance(reply, ExecutionsCreated):

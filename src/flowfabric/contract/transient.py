@@ -1,6 +1,6 @@
 """Errors that are no answer: the store or server did not get to the call.
 
-Two of them are `Refused`, and any read or write may raise them. Code that takes a refusal for a fact, such as "the
+Some of them are `Refused`, and any read or write may raise them. Code that takes a refusal for a fact, such as "the
 run is gone" or "the lease is over", has to let these pass.
 """
 
@@ -12,14 +12,39 @@ from typing import Final
 
 from flowfabric.contract.errors import (
     ExecutionNotFound,
+    FlowFabricError,
+    Forbidden,
     OutcomeUnknown,
     Refused,
     RequestTimeout,
     ResourceExhausted,
+    Unauthorized,
     Unavailable,
 )
 
 TRANSIENT: Final = (Unavailable, ResourceExhausted, RequestTimeout)
+FOREIGN_STATUS: Final = "http_status"
+"""The detail that marks the error for an answer of something else than FlowFabric, such as a proxy."""
+
+
+def is_lockout(error: FlowFabricError) -> bool:
+    """Say whether a server takes no work from this token, as while tokens are being replaced."""
+    return isinstance(error, Unauthorized) or (
+        isinstance(error, Forbidden) and error.details.get("scope") == "work"
+    )
+
+
+def is_rejection(error: FlowFabricError) -> bool:
+    """Say whether a call was stopped before its answer: by a lockout, a proxy, or a server's internal error.
+
+    A program gets these errors at once. The holder of a lease repeats the call, or its work would be lost.
+    """
+    return is_lockout(error) or FOREIGN_STATUS in error.details or error.code == FlowFabricError.code
+
+
+def is_unanswered(error: FlowFabricError) -> bool:
+    """Say whether an error says nothing about the operation itself."""
+    return isinstance(error, TRANSIENT) or is_rejection(error)
 
 
 @contextmanager
@@ -27,10 +52,9 @@ def suppress_refusal() -> Generator[None]:
     """Suppress a refusal of the operation itself."""
     try:
         yield
-    except TRANSIENT:
-        raise
-    except Refused:
-        return
+    except Refused as error:
+        if is_unanswered(error):
+            raise
 
 
 @contextmanager

@@ -11,6 +11,7 @@ import json
 import re
 import typing
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import cache
 from operator import attrgetter, is_not
 from typing import Any, Final, Literal, TypeVar, cast
@@ -20,6 +21,7 @@ import msgspec
 
 from flowfabric.contract import ids, limits
 from flowfabric.contract.errors import (
+    BY_CODE,
     Detail,
     FlowFabricError,
     InvalidBody,
@@ -508,13 +510,13 @@ def encode_error(error: FlowFabricError) -> bytes:
 
 def decode_error(status: int, body: bytes) -> FlowFabricError:
     """Return the error that an answer carries; an answer that is not FlowFabric's becomes `Unavailable`."""
-    try:
-        document = msgspec.json.decode(body, type=ErrorDocument)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return Unavailable(
-            f"something that is not FlowFabric answered with HTTP status {status}", http_status=status
-        )
-    return from_code(document.error.code, document.error.message, document.error.details)
+    with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        error = msgspec.json.decode(body, type=ErrorDocument).error
+        if error.code in BY_CODE or b'"retryable"' in body:  # some gateways have a `code` and a `message` too
+            return from_code(error.code, error.message, error.details)
+    return Unavailable(
+        f"something that is not FlowFabric answered with HTTP status {status}", http_status=status
+    )
 
 
 # Schemas ----------------------------------------------------------------------------------------------------------

@@ -21,6 +21,7 @@ from flowfabric.contract.backend import Capabilities, Stores
 from flowfabric.contract.creating import says_the_same
 from flowfabric.contract.errors import (
     Corrupt,
+    FlowFabricError,
     IdempotencyConflict,
     Refused,
 )
@@ -63,7 +64,7 @@ from flowfabric.contract.signal import (
 from flowfabric.contract.states import FrameMode
 from flowfabric.contract.step import BEGUN_ANEW, Journal, StepsRestart, StepsStore
 from flowfabric.contract.stream import Frame, FrameInput, FramePage, StreamAppend
-from flowfabric.contract.transient import TRANSIENT, after_change, suppress_refusal
+from flowfabric.contract.transient import after_change, is_unanswered, suppress_refusal
 from flowfabric.payloads import sealing
 from flowfabric.payloads.codec import PayloadCodec, together
 from flowfabric.payloads.keys import Keys
@@ -304,7 +305,7 @@ class CodecStores:
                             encoded[at], result.details.get("execution_id")
                         ):
                             results[at] = await self.inner.execution.create(first)
-                except TRANSIENT as error:  # the other items have their outcomes
+                except FlowFabricError as error:  # the other items have their outcomes
                     results[at] = item_of(error)
         return replace(created, results=tuple(results))
 
@@ -316,10 +317,8 @@ class CodecStores:
             member = member_id(flow_id, command.members[0].name)
             try:
                 first = await self.inner.execution.read_context(ExecutionReadContext(execution_id=member))
-            except TRANSIENT:
-                raise
-            except Refused:
-                raise conflict from None
+            except Refused as error:
+                raise (error if is_unanswered(error) else conflict) from None
             self.codec.note_key(flow_id, first.input)
             return await carry(await self._encode(command))
 
@@ -332,9 +331,9 @@ class CodecStores:
             first: Payload = (await read(ExecutionReadContext(execution_id=execution_id))).input
             field = Field("input", encoded.kind)
             one, other = (self.codec.comparison_form(each, field) for each in (first, encoded.input))
-        except TRANSIENT:
-            raise
-        except (Refused, Corrupt):
+        except (Refused, Corrupt) as error:
+            if is_unanswered(error):
+                raise
             return None
         is_same = first != encoded.input and (one == other or says_the_same(one, other))
         return replace(encoded, input=first, execution_id=None) if is_same else None

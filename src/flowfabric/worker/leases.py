@@ -7,6 +7,7 @@ is atomic. Times are seconds by the clock of the worker's event loop, except whe
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -17,13 +18,14 @@ from flowfabric.contract.backend import Stores
 from flowfabric.contract.errors import (
     ExecutionNotActive,
     FlowFabricError,
+    Misuse,
     Refused,
     Unavailable,
 )
 from flowfabric.contract.lease import Lease, LeaseRelease, LeaseRenew
 from flowfabric.contract.operations import OPERATIONS
 from flowfabric.contract.states import TerminalOutcome
-from flowfabric.contract.transient import TRANSIENT
+from flowfabric.contract.transient import TRANSIENT, is_lockout, is_unanswered
 from flowfabric.telemetry import log
 from flowfabric.virtual_time import clock_of
 
@@ -35,7 +37,8 @@ Reply = TypeVar("Reply")
 OPERATION_OF: Final = {operation.command: operation for operation in OPERATIONS.values()}
 FIRST_PAUSE_S: Final = 0.05
 PAUSE_MAX_S: Final = 2.0
-TRIES_MAX: Final = 10_000
+REJECTED_MAX_S: Final = 60.0
+"""A call that alone is rejected for so long is given up: a firewall may never pass its content."""
 
 DRAINING: Final = "draining"
 EXECUTION_DEADLINE: Final = "execution_deadline"
@@ -153,27 +156,45 @@ class HeldLease:
             self.lose(reason)
         return reason is not None
 
+    @property
+    def _rejected_max_s(self) -> float:
+        return max(REJECTED_MAX_S, self.ttl_s)  # by then a renewal has shown whether all calls are rejected
+
     async def persist(self, call: Callable[[Command], Awaitable[Reply]], command: Command) -> Reply:
         """Make a call, and repeat it while the store is unavailable and the lease is kept.
 
         The call must be safe to repeat, by its fence or its frame sequences. An outage may then last: no other worker
-        takes over while the store is away.
+        takes over while the store is away. Rejections count as an outage, unless renewals get through meanwhile.
 
-        Raises: the store's refusal, or the last `Unavailable` once the lease is gone.
+        Raises: the store's refusal; a transient error once the lease is gone; `Misuse` for a lasting rejection.
         """
-        for tries in range(TRIES_MAX):
+        tries, rejected_since = 0, math.inf
+        while True:
             try:
                 return await call(command)
-            except TRANSIENT as error:
-                if self.lost_reason is not None:
+            except FlowFabricError as error:
+                if not is_unanswered(error):
                     raise
+                if self.lost_reason is not None:
+                    if isinstance(error, TRANSIENT):
+                        raise
+                    raise Unavailable(error.message) from error
+                is_outage = self.failures or isinstance(error, TRANSIENT) or is_lockout(error)
+                rejected_since = math.inf if is_outage else min(rejected_since, self.now())
+                if self.now() - rejected_since >= self._rejected_max_s:
+                    raise Misuse(
+                        f"{_name_of(command)} is rejected again and again: {error.message}"
+                    ) from error
                 if tries == 0:
-                    execution_id = self.lease.execution_id
                     _LOG.warning(
-                        "call_repeated", op=_name_of(command), execution_id=execution_id, error=error.code
+                        "call_repeated",
+                        op=_name_of(command),
+                        execution_id=self.lease.execution_id,
+                        error=error.code,
+                        hint=error.message,
                     )
             await asyncio.sleep(pause_s(tries))
-        raise Unavailable(f"{_name_of(command)} was not answered in {TRIES_MAX} tries")
+            tries += 1
 
 
 def _name_of(command: Any) -> str:

@@ -32,7 +32,7 @@ from flowfabric.contract.lease import (
     ReclaimCapExceeded,
 )
 from flowfabric.contract.states import GrantPurpose
-from flowfabric.contract.transient import TRANSIENT, suppress_refusal
+from flowfabric.contract.transient import is_unanswered, suppress_refusal
 from flowfabric.contract.worker import WorkerRegister
 from flowfabric.payloads.settings import with_codec
 from flowfabric.telemetry import log, metrics
@@ -201,10 +201,9 @@ class WorkerClient:
                         attempt_id=attempt_id,
                     )
                 )
-            except TRANSIENT:
-                raise
-            except FlowFabricError:
-                del self._grant_ids[key]
+            except FlowFabricError as error:
+                if not is_unanswered(error):
+                    del self._grant_ids[key]
                 raise
         del self._grant_ids[key]
         if isinstance(taken, ReclaimCapExceeded):

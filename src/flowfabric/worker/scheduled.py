@@ -12,7 +12,7 @@ from flowfabric.contract.errors import FlowFabricError, Misuse, Refused
 from flowfabric.contract.ids import Kind, Namespace
 from flowfabric.contract.schedule import CatchUp, Overlap, SchedulePublish, TaskSchedule
 from flowfabric.contract.timetable import named_zone
-from flowfabric.contract.transient import TRANSIENT
+from flowfabric.contract.transient import is_unanswered
 from flowfabric.telemetry import log
 from flowfabric.worker.task import AnyTask
 
@@ -58,7 +58,7 @@ def schedule_of(
 async def publish(stores: Stores, namespace: Namespace, publisher: str, tasks: Iterable[AnyTask]) -> None:
     """Tell the store when these tasks run by the clock, and that the others do not.
 
-    A refusal is logged: the worker can work all the same. Raises: `Unavailable`, `ResourceExhausted`.
+    A refusal is logged: the worker can work all the same. Raises: errors that are no answer.
     """
     named: dict[Kind, TaskSchedule | None] = {}
     renamed: dict[Kind, Kind] = {}
@@ -75,9 +75,9 @@ async def publish(stores: Stores, namespace: Namespace, publisher: str, tasks: I
     )
     try:
         published = await stores.schedule.publish(command)
-    except TRANSIENT:
-        raise
     except Refused as error:
+        if is_unanswered(error):
+            raise
         if command.schedules:
             _LOG.error("schedules_not_published", code=error.code, error=error.message)
         return

@@ -24,7 +24,7 @@ from flowfabric.contract.execution import ExecutionComplete
 from flowfabric.contract.flow import FlowCall
 from flowfabric.contract.step import TO_UNDO, StepsRestart, StepsStore
 from flowfabric.contract.suspension import AlreadySatisfied, Suspend, WaitpointCreate, WaitpointInfo
-from flowfabric.contract.transient import TRANSIENT
+from flowfabric.contract.transient import is_unanswered
 from flowfabric.telemetry import log
 
 _LOG: Final = log.get_logger("flowfabric.worker")
@@ -112,10 +112,10 @@ class WriteLog:
         for entry in takewhile(lambda each: not _drops_signals(each.command), lost):
             try:
                 await entry.call(entry.command)
-            except TRANSIENT:
-                raise
-            except Refused:  # an older one is lost too, or the lease
-                break
+            except Refused as error:
+                if is_unanswered(error):
+                    raise
+                break  # an older one is lost too, or the lease
             self._repairs += 1
         if count := self._repairs - repairs:
             _LOG.warning("writes_repeated", execution_id=lost[0].command.execution_id, count=count)
