@@ -64,7 +64,8 @@ class Bucket:
             await self._library.put_async(
                 self._store,
                 path,
-                reuse(),
+                # The library sends any stream in parts: three requests at least.
+                b"".join([piece async for piece in reuse()]) if size < PIECE_BYTES else reuse(),
                 chunk_size=max(PIECE_BYTES, size // PARTS_MAX),
                 max_concurrency=UPLOADS,
             )
@@ -76,15 +77,26 @@ class Bucket:
             raise
 
     async def read(self, path: str) -> AsyncIterator[bytes | memoryview]:
-        """Yield a value in pieces. Raises: `FileNotFoundError`."""
-        try:
-            found = await self._library.get_async(self._store, path)
-            async for piece in found.stream(min_chunk_size=PIECE_BYTES):
-                yield memoryview(piece)
-        except FileNotFoundError:
-            raise
-        except (self._error, OSError) as error:
-            raise self._unavailable(error) from error
+        """Yield a value in pieces. Raises: `FileNotFoundError`.
+
+        A download that breaks off goes on if it has made progress: a large file outlasts the timeout of one request.
+        """
+        offset, options = 0, dict[str, Any]()
+        while True:
+            begun_at, version = offset, None
+            try:
+                found = await self._library.get_async(self._store, path, options=options)
+                version = found.meta["e_tag"]
+                async for piece in found.stream(min_chunk_size=PIECE_BYTES):
+                    offset += len(piece)
+                    yield memoryview(piece)
+                return
+            except FileNotFoundError:
+                raise
+            except (self._error, OSError) as error:
+                if offset == begun_at or version is None:
+                    raise self._unavailable(error) from error
+            options = {"range": {"offset": offset}, "if_match": version}
 
     async def folders(self) -> AsyncIterator[str]:
         """Yield the names of folders."""

@@ -1,0 +1,47 @@
+"""The requests to a bucket."""
+
+from __future__ import annotations
+
+import random
+from datetime import timedelta
+
+import pytest
+
+from flowfabric import Unavailable
+from flowfabric.payloads import bucket
+from flowfabric.payloads.storage import one
+from tests.payloads.conftest import at_s3
+from tests.proxy import proxied
+
+DATA = random.Random(1).randbytes(1_000_000)
+
+
+@pytest.fixture
+async def place(s3, monkeypatch):
+    url = at_s3(s3, monkeypatch)
+    monkeypatch.setattr(bucket, "RETRIED_FOR", timedelta(0))  # as late in a long download
+    async with proxied(s3.port) as proxy:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{proxy.port}")
+        yield bucket.Bucket(url), proxy
+
+
+async def test_a_small_value_takes_one_request(place):
+    storage, proxy = place
+    sent = []
+    proxy.on_request = sent.append
+    await storage.write("run/value", one(DATA), len(DATA))
+    assert b"".join(sent).count(b" HTTP/1.1\r\n") == 1
+
+
+async def test_a_download_goes_on_while_it_makes_progress(place, monkeypatch):
+    storage, proxy = place
+    await storage.write("run/value", one(DATA), len(DATA))
+    monkeypatch.setattr(bucket, "PIECE_BYTES", 50_000)
+
+    async def read(cut_after):
+        proxy.on_request = lambda _: setattr(proxy, "reply_budget", cut_after)
+        return b"".join([piece async for piece in storage.read("run/value")])
+
+    assert await read(cut_after=300_000) == DATA
+    with pytest.raises(Unavailable):
+        await read(cut_after=10_000)
