@@ -69,6 +69,7 @@ async def test_conflicts_that_do_not_end(store: Gated) -> None:
     [
         ("53100", Unavailable),  # the disk is full
         ("53200", Unavailable),  # no memory
+        ("58030", Unavailable),  # the disk has failed
         ("42501", Unavailable),  # no right
         ("42883", Unavailable),  # a function of another version
         ("22021", InvalidInput),  # text that cannot be kept

@@ -16,7 +16,7 @@ from typing import Final
 import hiredis
 import pytest
 
-from flowfabric import backends
+from flowfabric import Unavailable, backends
 from flowfabric.backends.clock import ManualClock
 from flowfabric.backends.valkey.store import open_store
 from flowfabric.contract.errors import Misuse
@@ -234,3 +234,17 @@ async def test_nothing_else_is_reached(single: Server) -> None:
         with pytest.raises(hiredis.ReplyError, match="NOPERM"):
             line(*command)
     line.close()
+
+
+async def test_a_right_that_is_missing_for_a_while_is_an_outage(empty_node) -> None:
+    """Workers repeat their calls then, and would fail their runs for a corrupt store."""
+    backend = await backends.connect(empty_node.url, partitions=FEW)
+    command = ExecutionCreate(kind=Kind("k"))
+    await backend.execution.create(command)
+    empty_node.call("ACL", "SETUSER", "default", "-@write")
+    try:
+        with pytest.raises(Unavailable, match="refuses this user a command"):
+            await backend.execution.create(command)
+    finally:
+        empty_node.call("ACL", "SETUSER", "default", "+@all")
+        await backend.close()

@@ -35,6 +35,10 @@ SETTINGS: Final = {
     "default_transaction_isolation": "read committed",
     "jit": "off",
     "enable_seqscan": "off",
+    # Else the sessions of a machine that is gone stay for two hours, and with them its lead in the timers.
+    "tcp_keepalives_idle": "15",
+    "tcp_keepalives_interval": "5",
+    "tcp_user_timeout": "30000",
 }
 """The settings of each session, unless the URL has others.
 

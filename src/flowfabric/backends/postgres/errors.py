@@ -55,6 +55,8 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True):
 _AGAIN: Final = frozenset({"40001", "40P01", "40000", "40002"})
 """Serialization failures and deadlocks."""
 _READ_ONLY: Final = "25006"
+_INTERNAL: Final = "XX000"
+"""Some proxies answer so when they have no connection to lend."""
 _ELSEWHERE: Final = frozenset(
     {
         "57P01",  # the connection was terminated, or the server is shutting down
@@ -104,7 +106,7 @@ def understand(error: BaseException, *, sent: bool) -> Trouble:
         return Trouble(verdict=Verdict.AGAIN, reason=reason)
     if state is not None:
         trouble = _of_state(state, reason)
-        if trouble.verdict is Verdict.LOST and not sent:
+        if not sent and (trouble.verdict is Verdict.LOST or state == _INTERNAL):
             return Trouble(verdict=Verdict.ELSEWHERE, reason=reason)
         return trouble
     if isinstance(error, (ValueError, TypeError, OverflowError)) and not isinstance(error, OSError):
@@ -176,6 +178,8 @@ def _of_state(state: str, reason: str) -> Trouble:
             f"prepared statements get lost on the way ({reason}): behind a proxy that pools transactions, add "
             "?pooler=transaction to the store's URL"
         )
+    elif state[:2] == "58":
+        refusal = Unavailable(f"the store's disk or system has failed: {reason}")
     elif state[:2] == "08":
         return Trouble(verdict=Verdict.LOST, reason=reason)
     elif state[:2] == "57":

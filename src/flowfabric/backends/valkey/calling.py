@@ -54,7 +54,7 @@ class Effects(Protocol):
 
 
 def translate_error(error: ServerError) -> Exception:
-    """Translate an error that the store answered with; the command was not executed."""
+    """Translate an error that the store answered with."""
     if error.code == "OOM":
         return Unavailable(
             "the store is out of memory (maxmemory): it takes no writes",
@@ -62,6 +62,8 @@ def translate_error(error: ServerError) -> Exception:
         )
     if error.code in ("NOAUTH", "WRONGPASS", "NOPERM"):
         return Unavailable(f"the store refuses this user: {error.message}")
+    if "ACL failure in script" in error.message:
+        return OutcomeUnknown(f"the store refuses this user a command inside a function: {error.message}")
     if error.code in ("MISCONF", "NOREPLICAS"):
         return Unavailable(f"the store takes no writes: {error.message}")
     return Corrupt(f"the store answered with an error: {error.code} {error.message}")
