@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Any, TypeVar
 
 from flowfabric.blocks import async_block
@@ -69,3 +69,17 @@ def take_cancellation() -> None:
     task = asyncio.current_task()
     while task is not None and task.cancelling():
         task.uncancel()
+
+
+async def hedge(call: Callable[[], Awaitable[Value]], every_s: float) -> Value:
+    """Make a repeatable call, and another beside it after each interval. The first to end decides."""
+    copies: list[asyncio.Future[Value]] = []
+    try:
+        while not any(each.done() for each in copies):
+            copies.append(asyncio.ensure_future(call()))
+            await asyncio.wait(copies, timeout=every_s, return_when=asyncio.FIRST_COMPLETED)
+        return next(each for each in copies if each.done()).result()
+    finally:
+        for each in copies:
+            each.cancel()
+        await asyncio.gather(*copies, return_exceptions=True)

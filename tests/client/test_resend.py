@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
+import flowfabric
 from flowfabric.client import resend, transport
 from flowfabric.client.errors import ResultTimeout, SubmitManyFailed
 from flowfabric.client.facade import Client
@@ -573,3 +574,15 @@ async def test_a_dropped_stream_is_resumed_where_it_was(proxy: CuttingProxy, con
             await complete(stores, lease)
     assert seen == list(range(41))
     assert proxy.count("/stream/tail") >= 4
+
+
+async def test_a_silent_renewal_gets_copies(proxy, served, monkeypatch) -> None:
+    """Its lease would run out before several tries in a row have reached their deadlines."""
+    monkeypatch.setattr("flowfabric.client.http.RENEWAL_HEDGE_S", 0.02)
+    async with flowfabric.connect(proxy.url) as ff:
+        await ff.submit("count")
+        lease = await claim_one(served.backend)
+        proxy.cut("/renew", Cut.SILENCE, times=5)
+        renewed = await ff.stores.lease.renew(LeaseRenew(execution_id=lease.execution_id, fence=lease.fence))
+    assert renewed.lease_expires_at_ms > lease.granted_at_ms
+    assert proxy.count("/renew") > 5

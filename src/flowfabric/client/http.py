@@ -44,7 +44,7 @@ from flowfabric.contract.execution import ExecutionsCreated, ExecutionStore
 from flowfabric.contract.flow import FlowCreate, FlowStore
 from flowfabric.contract.ids import ClaimId, ExecutionId
 from flowfabric.contract.lane import LaneStore
-from flowfabric.contract.lease import LeaseClaim, LeasesClaimed, LeaseStore
+from flowfabric.contract.lease import LeaseClaim, LeaseRenew, LeasesClaimed, LeaseStore
 from flowfabric.contract.manifest import Repeatable, Scope
 from flowfabric.contract.notice import NoticeStore
 from flowfabric.contract.operations import OPERATIONS, Operation
@@ -56,13 +56,15 @@ from flowfabric.contract.stream import FramePage, StreamAppend, StreamStore, Str
 from flowfabric.contract.suspension import SuspensionStore
 from flowfabric.contract.transient import FOREIGN_STATUS
 from flowfabric.contract.worker import WorkerStore
-from flowfabric.deadlines import within
+from flowfabric.deadlines import hedge, within
 from flowfabric.version import VERSION
 
 TIMEOUT_S: Final = 30.0
 """How long a call may take in all, re-sending included; long waits come on top."""
 ATTEMPT_TIMEOUT_S: Final = 15.0
 """How long one sending of a repeatable call waits for its reply."""
+RENEWAL_HEDGE_S: Final = 2.5
+"""An unanswered renewal gets a copy after so long: a load balancer may have sent it to a machine that is gone."""
 MEMBER_S: Final = 0.01
 """So much longer for each member of a workflow that is created."""
 CLAIMS_KNOWN_MAX: Final = 1_000
@@ -131,7 +133,8 @@ class HttpStores:
         """Prepare to talk to a server; nothing is sent yet.
 
         `token` may be the path of a file that holds it, which is read again when it changes.
-        `timeout_s` is the deadline of every call, in seconds, beside the time it asks the server to wait.
+        `timeout_s` is the deadline of every call, in seconds, beside the time it asks the server to wait. A large
+        reply may take longer while it keeps arriving.
         `attempt_timeout_s` is how long one sending of a call that may be repeated waits before the next.
         `reply_bytes_max` bounds a reply. `trust_environment` uses the proxies named in the environment.
         """
@@ -343,7 +346,8 @@ class HttpStores:
     ) -> Answer:
         """Send a command, and again without a dispensable field that an earlier server at the same address refuses."""
         while True:
-            answer = await self._joiner.exchange(operation, command, timeout_s, long=long)
+            send = partial(self._joiner.exchange, operation, command, timeout_s, long=long)
+            answer = await (hedge(send, RENEWAL_HEDGE_S) if isinstance(command, LeaseRenew) else send())
             if 200 <= answer.status < 300:
                 return answer
             error = partial(

@@ -11,7 +11,7 @@ import asyncio
 import io
 import math
 import time
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import asynccontextmanager
 from email.utils import parsedate_to_datetime
 from pathlib import Path
@@ -38,6 +38,9 @@ CONNECTING_SHARE: Final = 0.9
 """Of the time for a call: who has no connection by then is told that nothing was sent."""
 REPLY_BYTES_MAX: Final = 256 * 1024 * 1024
 CLOCK_SKEW_TOLERATED_MS: Final = 2_000
+LARGE_BYTES: Final = 32 * 1024
+QUICK_SHARE: Final = 0.25
+"""A large request that takes less of its time shows that the line has room for one more."""
 _READ_BYTES: Final = 256 * 1024
 _BYTES_AT_ONCE: Final = 512 * 1024
 """Larger bodies are written piece by piece, so that the event loop is not held up."""
@@ -131,6 +134,9 @@ class Transport:
         self._connector: _Connector | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._turns: asyncio.Semaphore | None = None
+        self._uploads: int = 0
+        self._uploads_max: float = math.inf
+        """Large requests at once; 1 after a timeout. On a slow line all would else time out together, again and again."""
         self._skew_ms: int = 0
         self._clock_began_s: float | None = None
         """Offset of the wall clock from the monotonic one when the server last sent its time."""
@@ -160,11 +166,34 @@ class Transport:
             await session.close()
 
     async def exchange(self, request: Request, timeout_s: float) -> Answer:
-        """Send one request and read its whole reply.
+        """Send one request and read its whole reply. Each large piece of the reply renews the timeout.
 
         Raises: `Trouble` when there is none, saying whether the request may have been carried out.
         """
+        if len(request.body or b"") < LARGE_BYTES:
+            return await self._exchange(request, timeout_s)
+        if self._uploads >= self._uploads_max:
+            base = self.endpoint.base
+            raise Trouble(
+                Unavailable(f"the way to {base} is slow, and busy with large requests", url=base), sent=False
+            )
+        now = asyncio.get_running_loop().time
+        begun = now()
+        self._uploads += 1
+        try:
+            answer = await self._exchange(request, timeout_s)
+        except Trouble as trouble:
+            if trouble.sent and isinstance(trouble.__cause__, TimeoutError):
+                self._uploads_max = 1
+            raise
+        finally:
+            self._uploads -= 1
+        self._uploads_max += now() - begun < timeout_s * QUICK_SHARE
+        return answer
+
+    async def _exchange(self, request: Request, timeout_s: float) -> Answer:
         self._open()
+        now = asyncio.get_running_loop().time
         turn = None if request.long else self._turns
         sent = False
         try:
@@ -174,7 +203,9 @@ class Transport:
                 try:
                     sent = True
                     async with self._send(request, deadline) as response:
-                        return await self.answer_of(request, response)
+                        return await self.answer_of(
+                            request, response, lambda: deadline.reschedule(now() + timeout_s)
+                        )
                 finally:
                     if turn is not None:
                         turn.release()
@@ -255,9 +286,14 @@ class Transport:
                 url=self.endpoint.base,
             ) from error
 
-    async def answer_of(self, request: Request, response: aiohttp.ClientResponse) -> Answer:
+    async def answer_of(
+        self,
+        request: Request,
+        response: aiohttp.ClientResponse,
+        on_progress: Callable[[], None] = lambda: None,
+    ) -> Answer:
         """Read the whole of a reply."""
-        body = await self._body(request, response)
+        body = await self._body(request, response, on_progress)
         return Answer(
             status=response.status,
             content_type=response.content_type,
@@ -266,12 +302,16 @@ class Transport:
             request_bytes=len(request.body or b""),
         )
 
-    async def _body(self, request: Request, response: aiohttp.ClientResponse) -> bytes:
+    async def _body(
+        self, request: Request, response: aiohttp.ClientResponse, on_progress: Callable[[], None]
+    ) -> bytes:
         limit = self._reply_bytes_max
-        if response.content_length is not None and response.content_length <= limit:
+        if response.content_length is not None and response.content_length <= min(limit, LARGE_BYTES):
             return await response.read()
         body = bytearray()
         async for piece in response.content.iter_chunked(_READ_BYTES):
+            if len(body) % LARGE_BYTES + len(piece) >= LARGE_BYTES:
+                on_progress()
             body += piece
             if len(body) > limit:
                 raise Misuse(
