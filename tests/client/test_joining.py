@@ -274,8 +274,19 @@ async def test_a_closed_client(proxy: CuttingProxy, stores: HttpStores) -> None:
     assert all(isinstance(result, FlowFabricError) for result in results)
 
 
+async def test_many_renewals_share_a_few_requests(proxy: CuttingProxy, stores: HttpStores) -> None:
+    """Other calls of the same turn travel apart."""
+    await asyncio.gather(*(stores.execution.create(CREATE) for _ in range(60)))
+    renewals = [
+        LeaseRenew(execution_id=each.execution_id, fence=each.fence) for each in await claim(stores, tasks=60)
+    ]
+    proxy.seen.clear()
+    await asyncio.gather(*map(stores.lease.renew, renewals), stores.execution.create(CREATE))
+    assert sorted(proxy.seen) == [*[BATCH] * 4, ALONE]
+
+
 async def test_renewals_wait_for_nobody(served: Served, stores: HttpStores) -> None:
-    """Leases are renewed each by itself: one that takes long keeps nobody from knowing that another is safe."""
+    """A few leases are renewed each by itself: one that takes long keeps nobody from knowing that another is safe."""
     await asyncio.gather(*(stores.execution.create(CREATE) for _ in range(3)))
     leases = await claim(stores, tasks=3)
     renew, goes_on = served.backend.lease.renew, asyncio.Event()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 from contextlib import AsyncExitStack
 from http.client import HTTPConnection
 from urllib.parse import quote
@@ -203,3 +205,23 @@ async def test_expectations(site: Site) -> None:
         assert (await bare.reply()).status == 201
     reply = await ask(site, head + b"content-length: 99999999\r\n\r\n")
     assert (reply.status, reply.code) == (413, "payload_too_large")
+
+
+async def test_busy_pools_leave_room_for_new_clients(start: Start) -> None:
+    site = await start(connections=20)
+    async with AsyncExitStack() as stack:
+        await established(stack, site, 18)
+        assert (await ask(site, PING)).headers["connection"] == "close"
+        assert await is_served(site)
+
+
+def test_a_server_raises_its_limit_of_open_files() -> None:
+    program = """
+import asyncio, os, resource
+from flowfabric.server.run import ServerSettings, serve
+async def on_ready(url):
+    os._exit(resource.getrlimit(resource.RLIMIT_NOFILE)[0] != 900)
+resource.setrlimit(resource.RLIMIT_NOFILE, (256, 900))
+asyncio.run(serve(ServerSettings.load({}, listen="127.0.0.1:0", store="sqlite:///:memory:"), on_ready))
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)

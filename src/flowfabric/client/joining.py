@@ -11,10 +11,11 @@ import math
 from collections.abc import Sequence
 from typing import Any, Final
 
-from flowfabric.client.transport import Answer, Request, Transport, Trouble
+from flowfabric.client.transport import LARGE_BYTES, Answer, Request, Transport, Trouble
 from flowfabric.contract import limits, wire, wire_batch
 from flowfabric.contract.errors import OutcomeUnknown, PayloadTooLarge, Unavailable, own_copy
 from flowfabric.contract.execution import ExecutionCreateMany
+from flowfabric.contract.lease import LeaseRenew
 from flowfabric.contract.manifest import Operation, Scope
 from flowfabric.contract.stream import StreamAppend
 from flowfabric.telemetry import trace
@@ -26,8 +27,9 @@ TIMEOUT_SPREAD_S: Final = 0.25
 """Calls travel together whose deadlines are this close; the nearest one counts for all."""
 REFUSAL_KNOWN_S: Final = 60.0
 """So long nothing is sent that can be sent in pieces and is as large as what was refused."""
-ALONE: Final = frozenset(("lease.renew",))
-"""Operations that are never batched: a lease whose renewal is not confirmed in time counts as lost."""
+RENEWAL_REQUESTS: Final = 4
+"""The renewals of a turn travel apart from other calls, which may be slow, and share so many requests. A connection for
+each would let a few workers with long tasks fill a server."""
 _NO_BATCHES: Final = (404, 405)
 """The statuses of a server that knows no batches."""
 _ABOUT_ALL: Final = (401, 408, 425, 429)
@@ -51,7 +53,7 @@ class Joiner:
         Raises: as `Transport.exchange`; `PayloadTooLarge` before anything is sent.
         """
         traceparent = trace.current_traceparent()
-        is_member = operation.name in wire_batch.MEMBERS and operation.name not in ALONE
+        is_member = operation.name in wire_batch.MEMBERS
         # A signal brings its own token, and may come from somebody who has none for batches.
         if self._knows_batches and is_member and operation.scope is not Scope.SIGNAL:
             loop = asyncio.get_running_loop()
@@ -108,12 +110,20 @@ class Joiner:
         """Send what was called in this turn, in as many batches as its size asks for."""
         calls = [call for call in self._calls if not call.answer.done()]
         self._calls.clear()
-        if len(calls) == 1:
-            calls[0].answer.set_result(None)
+        if renewals := [call for call in calls if isinstance(call.command, LeaseRenew)]:
+            calls = [call for call in calls if not isinstance(call.command, LeaseRenew)]
+            for part in range(RENEWAL_REQUESTS):
+                # Large requests may have to take turns.
+                self._join(renewals[part::RENEWAL_REQUESTS], LARGE_BYTES // 2)
+        self._join(calls, TOGETHER_BYTES_MAX)
+
+    def _join(self, calls: Sequence[_Call], size_max: int) -> None:
+        if len(calls) <= 1:
+            self._start(calls)
             return
         batch: list[_Call] = []
         size = 0
-        size_max = min(TOGETHER_BYTES_MAX, self._refused_lately_bytes() // 2)
+        size_max = min(size_max, self._refused_lately_bytes() // 2)
         for call in calls:
             if abs(call.timeout_s - calls[0].timeout_s) > TIMEOUT_SPREAD_S:
                 call.answer.set_result(None)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -13,6 +15,10 @@ from flowfabric.server.waiting import Load
 SPARE_AFTER_S: Final = 15.0
 """A connection idle for so long makes room for a new one, when there are as many as there may be."""
 LOOKING_FOR_SPARE_EVERY_S: Final = 1.0
+RESERVE_PART: Final = 10
+"""This part of the connections is not kept alive: it stays for new clients and health checks."""
+OPEN_FILES: Final = (65_536, 10_240)
+"""Limits to try. Service managers set 1,024, which is less than the connections and waits; macOS takes only the second."""
 
 
 class Deadlines(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,6 +52,10 @@ class Connections:
         """Say whether another connection would be one too many."""
         return self.load.connections - self.load.waits >= self.most
 
+    def is_crowded(self) -> bool:
+        """Say whether answers should end their connections. Clients use a pool in turns, so none of it gets idle."""
+        return self.load.connections - self.load.waits > self.most - self.most // RESERVE_PART
+
     def may_look_for_spare(self, now: float) -> bool:
         """Say whether it is time to go through all connections again for some that can make room."""
         looked_at = self._looked_for_spare_at
@@ -60,3 +70,16 @@ class Connections:
             self._written = encode_headers(tuple(headers))
             self._headers = headers
         return self._written
+
+
+def raise_file_limit() -> None:
+    """Raise this process's soft limit of open files, as far as the hard one allows."""
+    if sys.platform == "win32":
+        return
+    import resource  # noqa: PLC0415 -- Windows has none
+
+    for wanted in OPEN_FILES:
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if 0 <= soft < wanted:
+            with suppress(ValueError, OSError):
+                resource.setrlimit(resource.RLIMIT_NOFILE, (hard if 0 <= hard < wanted else wanted, hard))

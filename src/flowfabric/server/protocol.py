@@ -268,7 +268,8 @@ class _DeadlineProtocol(HttpToolsProtocol):
 
     def ends_with(self, exchange: Exchange) -> bool:
         """Say whether the answer to this request is the last one, although its client would go on."""
-        return (self._retiring or self.shared.load.is_leaving) and exchange is self.cycle
+        shared = self.shared
+        return (self._retiring or shared.load.is_leaving or shared.is_crowded()) and exchange is self.cycle
 
     def common_headers(self) -> bytes:
         return self.shared.encode_defaults(self.server_state.default_headers)

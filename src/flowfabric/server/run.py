@@ -31,7 +31,7 @@ from flowfabric.deadlines import within
 from flowfabric.engine.supervisor import Engine, Supervisor
 from flowfabric.server.answers import answer_while_away
 from flowfabric.server.app import Application, MetricsApplication, create_app
-from flowfabric.server.connections import Connections, Deadlines
+from flowfabric.server.connections import Connections, Deadlines, raise_file_limit
 from flowfabric.server.notices import Notices
 from flowfabric.server.protocol import protocol_for
 from flowfabric.server.settings import ServerSettings
@@ -369,6 +369,7 @@ async def serve(settings: ServerSettings, on_ready: Callable[[str], Awaitable[No
     Raises: `Misuse` for settings that cannot work, and what opening the store raises.
     """
     export_traces()
+    raise_file_limit()
     opening = asyncio.create_task(when_there(settings.store, lambda: _open(settings)))
     bound: socket.socket | None = None
     try:
