@@ -12,5 +12,7 @@ spec:
     - port: http
       path: /metrics
       interval: 15s
+      # Else the pod's namespace replaces the label of that name in the metrics of workers.
+      honorLabels: true
       authorization:
         credentials: { name: flowfabric-metrics, key: token }

@@ -23,5 +23,6 @@ spec:
       metadata:
         serverAddress: http://prometheus.monitoring:9090
         # Every server reports the same store. Running work counts, or workers would leave while they are needed.
+        # Runs behind a full limit or in a paused queue count too: leave such tasks out, as by kind!="mail".
         query: sum(max by (lane, kind, state) (ff_executions{state=~"waiting|active"}))
         threshold: "16"

@@ -12,6 +12,7 @@ import pytest
 import yaml
 from prometheus_client.metrics import MetricWrapperBase
 
+from flowfabric.contract.operations import OPERATIONS
 from flowfabric.server.routing import OTHER_ENDPOINTS
 from flowfabric.telemetry import metrics
 from flowfabric.telemetry.store_gauges import StoreGauges
@@ -85,3 +86,10 @@ def test_expressions_ask_for_what_there_is(file: str) -> None:
         all_labels = set[str]().union(*(samples[name] for name, _ in selectors))
         for grouping in re.findall(r"\bby \(([^)]*)\)", expression):
             assert {label.strip() for label in grouping.split(",")} <= all_labels, expression
+
+
+def test_the_time_of_operations_leaves_out_all_waits() -> None:
+    (left_out,) = re.findall(
+        r'op!~\\"(.*?)\\"', (DEPLOY / "grafana/flowfabric.json").read_text(encoding="utf-8")
+    )
+    assert set(left_out.split("|")) == {name for name, each in OPERATIONS.items() if each.long_wait}

@@ -7,14 +7,15 @@ scrape is answered in time, also while the store is slow or away.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final
 
 from flowfabric.contract import ids
 from flowfabric.contract.backend import Stores
 from flowfabric.contract.errors import Unavailable, own_copy
-from flowfabric.contract.execution import ExecutionCount
+from flowfabric.contract.execution import ExecutionCount, ExecutionList
 from flowfabric.contract.ids import Namespace
+from flowfabric.contract.states import PublicState
 from flowfabric.contract.worker import WorkerInfo, WorkerList
 from flowfabric.deadlines import within
 from flowfabric.telemetry import log, metrics
@@ -30,6 +31,7 @@ PATIENCE_S: Final = 2.0
 PING_S: Final = 1.5
 READ_S: Final = 10.0
 NAMESPACES_MAX: Final = 100
+RUNS_SAMPLED: Final = 20
 WORKER_PAGES_MAX: Final = 10
 
 
@@ -100,6 +102,8 @@ class Survey:
             async with within(READ_S):
                 executions = await self._count()
                 workers = [await self._workers(namespace) for namespace in sorted(self._namespaces)]
+                if not self._only and not any(each.by_state["alive"] for each in workers):
+                    await self._find_namespaces({each.state for each in executions})
             self._gauges.replace(is_up=True, is_writable=is_writable, executions=executions, workers=workers)
         except Exception as error:  # whatever a store raises, the other metrics are still worth having
             self._gauges.replace(is_up=is_up, is_writable=is_writable)
@@ -107,6 +111,15 @@ class Survey:
         finally:
             self._again_at = loop.time() + max(EVERY_S, PART_OF_TIME * (loop.time() - begun))
             self._reading = None
+
+    async def _find_namespaces(self, states: Collection[str]) -> None:
+        """Note the namespaces of some live runs for the next reading: their workers may open the store themselves."""
+        for state in (PublicState.ACTIVE, PublicState.WAITING):
+            if state in states:
+                for run in (
+                    await self._stores.execution.list(ExecutionList(state=state, limit=RUNS_SAMPLED))
+                ).executions:
+                    self.note(run.namespace)
 
     async def _count(self) -> list[Executions]:
         commands = [ExecutionCount(namespace=namespace) for namespace in self._only] or [ExecutionCount()]
