@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import subprocess
 import sys
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
 from http.client import HTTPConnection
 from urllib.parse import quote
 
 import pytest
+import uvloop
 
+from flowfabric import backends
 from flowfabric.client.sse import EventParser
 from flowfabric.server.connections import SPARE_AFTER_S
+from flowfabric.server.run import listening
+from flowfabric.server.settings import ServerSettings
 from tests.clock import Clock
 from tests.server.conftest import Start
 from tests.server.talking import PATIENCE_S, Site, Socket, ask, connected, until
@@ -225,3 +230,22 @@ resource.setrlimit(resource.RLIMIT_NOFILE, (256, 900))
 asyncio.run(serve(ServerSettings.load({}, listen="127.0.0.1:0", store="sqlite:///:memory:"), on_ready))
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+def test_a_busy_server_takes_all_new_connections_at_once() -> None:
+    """uvloop alone takes one in each round of the loop, however long that is."""
+
+    async def count_after_ten_rounds() -> int:
+        backend = await backends.connect("sqlite:///:memory:")
+        async with listening(backend, ServerSettings.load({}, listen="127.0.0.1:0")) as (server, _):
+            address = ("127.0.0.1", int(server.url.rpartition(":")[2]))
+            with ExitStack() as stack:
+                for _ in range(100):
+                    stack.enter_context(socket.create_connection(address))
+                for _ in range(10):
+                    await asyncio.sleep(0)
+                count = server.application.load.connections
+        await backend.close()
+        return count
+
+    assert uvloop.run(count_after_ten_rounds()) == 100

@@ -190,6 +190,9 @@ async def test_bound_on_waits(site: Site, monkeypatch: pytest.MonkeyPatch) -> No
     reply = await site.get(path)
     assert (reply.status, reply.code) == (429, "resource_exhausted")
     assert int(reply.headers["retry-after"]) >= 1
+    claim = {"worker_instance": "w-1", "lanes": ["other"], "wait_ms": 1}
+    assert (await site.post("/v1/workers/w/claim", claim)).status == 200, "readers keep no worker out"
+    assert (await site.get("/v1/workers/w-1/lost-leases?wait_ms=1")).status == 200
     for task in held:
         task.cancel()
     await asyncio.gather(*held, return_exceptions=True)

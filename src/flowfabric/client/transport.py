@@ -136,7 +136,7 @@ class Transport:
         self._turns: asyncio.Semaphore | None = None
         self._uploads: int = 0
         self._uploads_max: float = math.inf
-        """Large requests at once; 1 after a timeout. On a slow line all would else time out together, again and again."""
+        """Large requests at once; 1 after a timeout. On a slow line, all would keep timing out together."""
         self._skew_ms: int = 0
         self._clock_began_s: float | None = None
         """Offset of the wall clock from the monotonic one when the server last sent its time."""

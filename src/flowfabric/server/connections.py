@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import sys
-from contextlib import suppress
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -17,8 +16,6 @@ SPARE_AFTER_S: Final = 15.0
 LOOKING_FOR_SPARE_EVERY_S: Final = 1.0
 RESERVE_PART: Final = 10
 """This part of the connections is not kept alive: it stays for new clients and health checks."""
-OPEN_FILES: Final = (65_536, 10_240)
-"""Limits to try. Service managers set 1,024, which is less than the connections and waits; macOS takes only the second."""
 
 
 class Deadlines(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,6 +41,7 @@ class Connections:
         self.most = most
         self.deadlines = deadlines if deadlines is not None else Deadlines()
         self.lingering = 0
+        self.on_made: Callable[[], None] = lambda: None
         self._looked_for_spare_at: float | None = None
         self._headers: list[tuple[bytes, bytes]] | None = None
         self._written = b""
@@ -70,16 +68,3 @@ class Connections:
             self._written = encode_headers(tuple(headers))
             self._headers = headers
         return self._written
-
-
-def raise_file_limit() -> None:
-    """Raise this process's soft limit of open files, as far as the hard one allows."""
-    if sys.platform == "win32":
-        return
-    import resource  # noqa: PLC0415 -- Windows has none
-
-    for wanted in OPEN_FILES:
-        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if 0 <= soft < wanted:
-            with suppress(ValueError, OSError):
-                resource.setrlimit(resource.RLIMIT_NOFILE, (hard if 0 <= hard < wanted else wanted, hard))

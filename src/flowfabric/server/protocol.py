@@ -86,6 +86,7 @@ class _DeadlineProtocol(HttpToolsProtocol):
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
         self.outlet = Outlet(transport, self._end)
+        self.shared.on_made()
         if self.shared.is_full():
             self._make_room()
         if self.shared.is_full():

@@ -14,11 +14,12 @@ import signal
 import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import uvicorn
 
-from flowfabric import garbage
+from flowfabric import garbage, open_files
 from flowfabric.backends import connect
 from flowfabric.backends.away import when_there
 from flowfabric.contract.backend import Backend
@@ -31,7 +32,7 @@ from flowfabric.deadlines import within
 from flowfabric.engine.supervisor import Engine, Supervisor
 from flowfabric.server.answers import answer_while_away
 from flowfabric.server.app import Application, MetricsApplication, create_app
-from flowfabric.server.connections import Connections, Deadlines, raise_file_limit
+from flowfabric.server.connections import Connections, Deadlines
 from flowfabric.server.notices import Notices
 from flowfabric.server.protocol import protocol_for
 from flowfabric.server.settings import ServerSettings
@@ -74,6 +75,7 @@ class _Server(uvicorn.Server):
         self._signals = signals
         self._delay_s = delay_s
         self._stopping = asyncio.Event()
+        self._accepting: Final[set[asyncio.Future[Any]]] = set()
 
     @contextmanager
     def capture_signals(self) -> Generator[None]:
@@ -150,13 +152,23 @@ class _Server(uvicorn.Server):
                 loop.remove_reader(listening_socket)
         for _ in range(TAKING_TURNS):
             await asyncio.sleep(0)
-        queued = [accepted for listening_socket in sockets for accepted in _accept_all(listening_socket)]
+        for listening_socket in sockets:
+            self.accept_queued(listening_socket)
         for server in self.servers:
             server.close()
         for listening_socket in sockets:
             listening_socket.close()
-        connecting = (loop.connect_accepted_socket(self._protocol, accepted) for accepted in queued)
-        await asyncio.gather(*connecting, return_exceptions=True)  # some clients may have gone
+        await asyncio.gather(*self._accepting)
+
+    def accept_queued(self, listening_socket: socket.socket) -> None:
+        """Take all connections that wait. uvloop takes one in each round, so a busy server would starve new clients."""
+        if queued := [*_accept_all(listening_socket)]:
+            adopt = partial(asyncio.get_running_loop().connect_accepted_socket, self._protocol)
+            accepting = asyncio.gather(
+                *map(adopt, queued), return_exceptions=True
+            )  # some clients may have gone
+            self._accepting.add(accepting)
+            accepting.add_done_callback(self._accepting.discard)
 
     def _protocol(self) -> asyncio.Protocol:
         kind: Any = self.config.http_protocol_class
@@ -257,6 +269,7 @@ async def listening(
         signals=signals,
         delay_s=settings.shutdown_delay_s,
     )
+    connections.on_made = partial(server.accept_queued, bound)
     notices = Supervisor({"notices": Notices(backend, settings).run} if settings.notice_url else {})
     servers = [server]
     serving = asyncio.create_task(server.serve(sockets=[bound]), name="flowfabric-http")
@@ -369,7 +382,7 @@ async def serve(settings: ServerSettings, on_ready: Callable[[str], Awaitable[No
     Raises: `Misuse` for settings that cannot work, and what opening the store raises.
     """
     export_traces()
-    raise_file_limit()
+    open_files.raise_limit()
     opening = asyncio.create_task(when_there(settings.store, lambda: _open(settings)))
     bound: socket.socket | None = None
     try:

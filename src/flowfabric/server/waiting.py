@@ -13,6 +13,8 @@ from flowfabric.server.requests import ClientGone, Receive
 T = TypeVar("T")
 
 WAITS_MAX: Final = 4_096
+WORKER_WAITS: Final = 4_096
+"""Further ones for workers alone: else the readers of results would keep out the claims that they wait for."""
 DRAINING: Final = "the server is shutting down"
 
 
@@ -59,6 +61,8 @@ class Load:
         call: Coroutine[Any, Any, T],
         receive: Receive,
         abandoned: Callable[[T], Awaitable[None]] | None = None,
+        *,
+        is_worker: bool = False,
     ) -> T:
         """Await a store call that may wait long; cancel it when the client leaves or the server drains.
 
@@ -66,10 +70,10 @@ class Load:
 
         Raises: `ClientGone`, `Unavailable` when draining, `ResourceExhausted` when too many wait.
         """
-        if self.waits >= WAITS_MAX:
+        if self.waits >= (most := WAITS_MAX + WORKER_WAITS * is_worker):
             call.close()
             raise ResourceExhausted(
-                "too many requests wait at once", pool="waits", max=WAITS_MAX, retry_after_ms=1_000
+                "too many requests wait at once", pool="waits", max=most, retry_after_ms=1_000
             )
         self.waits += 1
         loop = asyncio.get_running_loop()
