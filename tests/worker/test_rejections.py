@@ -155,6 +155,20 @@ async def test_steps_that_end_together_pass_a_usual_proxy(working):
     assert await (await ff.submit(read_pages)).result(timeout=25) == 10
 
 
+async def test_a_repeated_claim_drops_no_lease_for_a_lockout(served, monkeypatch):
+    ff, proxy = served
+    monkeypatch.setattr("flowfabric.worker.claiming.REFUSED_PAUSE_S", 0)
+    run = await ff.submit(ship, "a")
+    proxy.cut("/claim", Cut.REPLY)
+    reject = every_other(REJECTIONS["token"])
+    proxy.intercept = lambda line, body: reject(line, body) if "/renew" in line else None
+    stores = HttpStores(proxy.url)
+    async with Worker(stores, app):
+        assert await run.result(timeout=25) == "a"
+    await stores.close()
+    assert proxy.count("/renew") >= 2
+
+
 async def test_no_worker_starts_without_its_schedules(served):
     _, proxy = served
     proxy.intercept = lambda line, _: REJECTIONS["token"] if "/publish" in line else None

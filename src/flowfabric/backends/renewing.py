@@ -7,9 +7,8 @@ from collections.abc import Awaitable, Callable, Iterable
 
 import msgspec
 
-from flowfabric.contract.errors import Refused
 from flowfabric.contract.lease import Lease, LeaseRenew, LeaseRenewed
-from flowfabric.contract.transient import TRANSIENT
+from flowfabric.contract.transient import suppress_refusal
 
 Renew = Callable[[LeaseRenew], Awaitable[LeaseRenewed]]
 
@@ -24,14 +23,11 @@ async def renew_all(leases: Iterable[Lease], renew: Renew) -> tuple[Lease, ...]:
 
 
 async def _renew(lease: Lease, renew: Renew) -> Lease | None:
-    try:
+    with suppress_refusal():
         renewed = await renew(LeaseRenew(execution_id=lease.execution_id, fence=lease.fence))
-    except TRANSIENT:
-        raise
-    except Refused:
-        return None
-    return msgspec.structs.replace(
-        lease,
-        lease_expires_at_ms=renewed.lease_expires_at_ms,
-        renewal_deadline_ms=renewed.renewal_deadline_ms,
-    )
+        return msgspec.structs.replace(
+            lease,
+            lease_expires_at_ms=renewed.lease_expires_at_ms,
+            renewal_deadline_ms=renewed.renewal_deadline_ms,
+        )
+    return None

@@ -42,7 +42,7 @@ from flowfabric.client.values import encode_json
 from flowfabric.contract.errors import ExecutionNotActive, FlowFabricError, Forbidden, Refused
 from flowfabric.contract.execution import ExecutionSnapshot
 from flowfabric.contract.states import PublicState
-from flowfabric.contract.transient import TRANSIENT
+from flowfabric.contract.transient import is_unanswered
 from flowfabric.mcp.questions import Questions
 from flowfabric.mcp.schemas import annotate_for_pydantic
 from flowfabric.worker import App
@@ -239,9 +239,9 @@ class Runs(Extension):
         """Read a run. Raises `MCPError` for one that is no task of this server, or was called by another client."""
         try:
             seen = await run.describe()
-        except TRANSIENT:
-            raise
         except Refused as error:
+            if is_unanswered(error):
+                raise
             raise _unknown_run() from error
         if self._find_task(seen.kind) is None or seen.tags.get(CLIENT, "") != _client():
             raise _unknown_run()
