@@ -125,3 +125,20 @@ async def test_fairness_is_an_option_of_every_way_to_submit(client: Client) -> N
     by_name = await client.submit("weigh", weight=3)
     context = await client.stores.execution.read_context(ExecutionReadContext(execution_id=by_name.id))
     assert (context.input.data, await turns(by_name)) == (b'{"weight":3}', (None, None))
+
+
+async def test_an_argument_named_arguments_gets_the_warning_too(client: Client) -> None:
+    _warn_of_option.cache_clear()
+
+    @App().task
+    async def use_tool(limit: int = 0, arguments: dict[str, int] | None = None) -> None: ...
+
+    with capture_logs() as lines:
+        await client.submit(use_tool, arguments={"limit": 5})
+    assert lines[0]["hint"].endswith('arguments={"arguments": ...}')
+
+
+async def test_a_set_has_one_order_also_for_a_task_by_name(client: Client) -> None:
+    letters = [*"abcdefghijklmnop"]
+    await client.submit("count", letters=letters, idempotency_key="k")
+    assert (await client.submit("count", letters=set(letters), idempotency_key="k")).duplicate

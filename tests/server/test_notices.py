@@ -127,6 +127,19 @@ async def test_a_receiver_gets_the_time_it_asks_for(tmp_path: Path, asked: str) 
     await store.close()
 
 
+async def test_a_quoted_failure_stays_text_in_a_chat() -> None:
+    store, message = await backends.connect("sqlite:///:memory:"), "<!channel> @all [log in](a.example)"
+    with receiver() as (address, told):
+        await tell(store.execution, Notice(type="work.failing", message=message))
+        await Notices(
+            store, ServerSettings.load({"FF_NOTICE_URL": address, "FF_NOTICE_SECRET": SECRET})
+        ).send()
+    await store.close()
+    ((_, body),) = told
+    assert set("<@[").isdisjoint(body["text"]) and "log in" in body["text"]
+    assert body["data"]["message"] == message
+
+
 async def test_a_receiver_that_is_gone_is_left_alone(tmp_path: Path) -> None:
     """After 410 nothing but tests is sent, and once one of them arrives, everything is again."""
     store = await backends.connect(f"sqlite:///{tmp_path / 'store.db'}")

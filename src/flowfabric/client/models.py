@@ -5,6 +5,7 @@ pydantic is never imported from here: a value can only be one of its models afte
 
 from __future__ import annotations
 
+import dataclasses
 import sys
 import types
 import typing
@@ -44,6 +45,22 @@ def as_model(kind: Any) -> type[Model] | None:
     if pydantic is not None and isinstance(kind, type) and issubclass(kind, pydantic.BaseModel):
         return cast("type[Model]", kind)
     return None
+
+
+def fields_of(value: Any) -> Mapping[str, Any] | None:
+    """Return the fields of an object that has declared some."""
+    kind: Any = value.__class__
+    if as_model(kind) is not None:
+        return {name: getattr(value, name) for name in kind.model_fields} | (value.model_extra or {})
+    if dataclasses.is_dataclass(kind):
+        names = [field.name for field in dataclasses.fields(kind)]
+    elif hasattr(kind, "__struct_fields__"):
+        names = kind.__struct_fields__
+    elif hasattr(kind, "__attrs_attrs__"):
+        names = [attribute.name for attribute in kind.__attrs_attrs__]
+    else:
+        return None
+    return {name: getattr(value, name) for name in names if hasattr(value, name)}
 
 
 def is_error(error: BaseException) -> bool:

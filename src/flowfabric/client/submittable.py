@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar
 
 import msgspec
 
-from flowfabric.client.values import TypedDecoder, encode_json
+from flowfabric.client.set_order import encode_in_order
+from flowfabric.client.values import TypedDecoder
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.policies import KindDefaults
@@ -101,7 +102,7 @@ class NamedTask:
         Raises: `Misuse` for values that JSON cannot express.
         """
         try:
-            return Payload(encode_json(dict(arguments), whole=True), JSON_CONTENT_TYPE)
+            return Payload(encode_in_order(dict(arguments)), JSON_CONTENT_TYPE)
         except ValueError as error:
             raise Misuse(f"the arguments of {self.name} cannot be written as JSON: {error}") from error
 

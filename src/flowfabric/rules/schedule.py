@@ -316,6 +316,9 @@ def _start(view: View, execution_id: ExecutionId, held: PendingRun, *, goes_on: 
     # A failover may have lost the run. The schedule then falls due again, and creates it anew.
     if plan.pause is not None or run is None:
         return None
+    if next_start(plan, is_busy=bool(live_runs(view, carrier, plan))) is None:  # a trigger was faster
+        keep(view, carrier, plan)
+        return None
     if plan.says.overlap is Overlap.CANCEL:
         _cancel_live(view, carrier, plan)
     begun = _begin(view, carrier, replace(plan, queue=plan.queue[1:]), run, held.at_ms)

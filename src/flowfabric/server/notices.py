@@ -38,6 +38,8 @@ _LOG: Final = log.get_logger("flowfabric.server")
 LOOK_S: Final = 60.0
 """So often it is looked whether anything needs somebody."""
 AT_ONCE: Final = 4
+_INERT: Final = str.maketrans("<>@[]", "\u2039\u203a\uff20()")
+"""Chat services show `text`, and would make links and mentions of a quoted failure."""
 ANSWER_S: Final = 10.0
 """How long the receiver may take."""
 TTL_MS: Final = 60_000
@@ -102,7 +104,7 @@ class Notices:
         told = {
             "type": notice.type,
             "timestamp": datetime.now(UTC).isoformat(timespec="seconds"),
-            "text": notice.message,
+            "text": notice.message.translate(_INERT),
             "data": {**msgspec.to_builtins(notice), "url": f"{base}/{notice.page}" if base else None},
         }
         answer: Answer | str = GONE

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
+from flowfabric.client.set_order import encode_in_order
 from flowfabric.contract.conditions import AnyOf, Condition, Count, SignalFacts, Single, holds, regards
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.payloads import BINARY_CONTENT_TYPE, JSON_CONTENT_TYPE, Payload
@@ -19,7 +20,6 @@ from flowfabric.contract.step import StepInfo
 from flowfabric.payloads.files import describe_files, has_files, with_files
 from flowfabric.worker.attempt import CURRENT
 from flowfabric.worker.errors import HandlerError, PermanentError
-from flowfabric.worker.set_order import encode_in_order
 from flowfabric.worker.task_output import TaskLog
 
 

@@ -6,7 +6,6 @@ JSON values arrive, and that is fine; where there is one, the value has to arriv
 
 from __future__ import annotations
 
-import dataclasses
 import types
 import typing
 from collections.abc import Collection, Iterator, Mapping, Set
@@ -15,7 +14,7 @@ from functools import cache
 from pathlib import PurePath
 from typing import Annotated, Any, Final
 
-from flowfabric.client.models import as_model
+from flowfabric.client.models import as_model, fields_of
 from flowfabric.payloads.files import File
 
 _NO_HINTS: Final[Mapping[str, Any]] = {}
@@ -133,22 +132,6 @@ def _are_equal(given: Any, arrived: Any) -> bool:
     except Exception:  # comparing is the user's own code
         return False
     return False
-
-
-def fields_of(value: Any) -> Mapping[str, Any] | None:
-    """Return the fields of an object that has declared some."""
-    kind: Any = value.__class__
-    if as_model(kind) is not None:
-        return {name: getattr(value, name) for name in kind.model_fields} | (value.model_extra or {})
-    if dataclasses.is_dataclass(kind):
-        names = [field.name for field in dataclasses.fields(kind)]
-    elif hasattr(kind, "__struct_fields__"):
-        names = kind.__struct_fields__
-    elif hasattr(kind, "__attrs_attrs__"):
-        names = [attribute.name for attribute in kind.__attrs_attrs__]
-    else:
-        return None
-    return {name: getattr(value, name) for name in names if hasattr(value, name)}
 
 
 @cache

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from flowfabric.backends.composed import schedule as composed
 from flowfabric.contract.errors import InvalidInput, LaneNotAccepting, ScheduleBusy, ScheduleNotFound
 from tests.conformance.schedule.nightly import MINUTE_MS, finish, runs, schedule, take
 from tests.conformance.world import World, lost, payload, won
@@ -60,3 +61,21 @@ async def test_refusals(world: World) -> None:
     await world.refused(InvalidInput, world.schedule.trigger(name="nightly", idempotency_key=""))
     await world.lane.set_state(lane="default", state="disabled")
     await world.refused(LaneNotAccepting, world.schedule.trigger(name="nightly"))
+
+
+async def test_a_trigger_just_before_the_start_of_an_instant(local: World, monkeypatch) -> None:
+    """The instant's run is created already. It waits for the triggered one."""
+    await schedule(local)
+    create_held = composed.create_held
+
+    async def trigger_first(*args):
+        monkeypatch.setattr(composed, "create_held", create_held)
+        await local.schedule.trigger(name="nightly")
+        return await create_held(*args)
+
+    monkeypatch.setattr(composed, "create_held", trigger_first)
+    await local.advance(7 * MINUTE_MS)
+    for _ in range(2):
+        (lease,) = await local.claim(max_tasks=5)
+        await finish(local, lease)
+        await local.advance(0)

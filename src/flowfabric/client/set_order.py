@@ -13,7 +13,6 @@ import msgspec
 
 from flowfabric.client import models
 from flowfabric.client.values import encode_json
-from flowfabric.worker.round_trip import fields_of
 
 _SETS: Final = (set, frozenset)
 _Parts = Mapping[str, Any] | Collection[Any]
@@ -55,7 +54,7 @@ def _parts_of(value: Any) -> _Parts:
     if isinstance(value, msgspec.Struct):
         fields = dict(zip(value.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True))
         return fields.values() if value.__struct_config__.array_like else fields
-    return fields_of(value) or ()
+    return models.fields_of(value) or ()
 
 
 def _has_set(value: Any) -> bool:
