@@ -34,11 +34,13 @@ export class Refused extends Error {
 /** The server, its store or the network is away, or it is not known what became of the call: it is made again. */
 class Away extends Error {}
 const AWAY = new Set(["unavailable", "outcome_unknown", "resource_exhausted", "request_timeout"]);
+const REJECTED = new Set(["unauthorized", "internal"]);
 const ANSWERED_WITHIN_MS = 45_000; // longer than any `wait_ms`
 
 export class Api {
   readonly #url: string;
   readonly #headers: Record<string, string>;
+  #hasWorked = false;
 
   constructor(url: string, token = process.env.FLOWFABRIC_TOKEN) {
     this.#url = url.replace(/\/+$/, "");
@@ -78,10 +80,15 @@ export class Api {
     } catch (error) {
       throw new Away(`no answer from ${this.#url}`, { cause: error });
     }
-    if (status < 300) return text ? parse(text) : undefined;
     let refusal: Schemas["ErrorDocument"]["error"] | undefined;
-    try { refusal = parse(text).error; } catch { /* a proxy's own page */ }
-    if (refusal ? AWAY.has(refusal.code) : status >= 500) throw new Away(refusal?.message ?? `HTTP ${status}`);
+    try {
+      const found = text ? parse(text) : undefined;
+      if (status < 300) { this.#hasWorked = true; return found; }
+      if (typeof found.error.retryable === "boolean") refusal = found.error;
+    } catch { /* a proxy's own page */ }
+    // A token that is being replaced, or a proxy's answer, must not fail the runs under way.
+    const isRejected = this.#hasWorked && (refusal ? REJECTED.has(refusal.code) : status !== 413);
+    if (isRejected || (refusal ? AWAY.has(refusal.code) : status >= 500)) throw new Away(refusal?.message ?? `HTTP ${status}`);
     throw new Refused(refusal?.code ?? `http_${status}`, refusal?.message ?? `HTTP ${status}`, refusal?.details);
   }
 }

@@ -137,7 +137,7 @@ async def test_a_worker_that_is_killed(served: tuple[str, Client]) -> None:
             assert await run.result(timeout=PATIENCE_S) == {"first": first.pid, "now": second.pid}
 
 
-@pytest.mark.parametrize("cut", [Cut.REPLY, Cut.REQUEST, Cut.BUSY])
+@pytest.mark.parametrize("cut", [Cut.REPLY, Cut.REQUEST, Cut.BUSY, Cut.ABSENT])
 async def test_lost_answers(served: tuple[str, Client], cut: Cut) -> None:
     """Whatever call gets no answer is made again, and has happened once."""
     url, ff = served
