@@ -48,6 +48,8 @@ services:
     build: *build
     user: *user
     command: [worker, /app/app.py]
+    # Reaps the processes that tasks leave behind.
+    init: true
     environment:
       FLOWFABRIC_URL: http://server:9090
       FLOWFABRIC_TOKEN_FILE: /run/secrets/token

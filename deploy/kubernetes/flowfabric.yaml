@@ -96,6 +96,8 @@ spec:
     spec:
       # The drain timeout, and some more to report. Tasks that have not finished by then go on elsewhere.
       terminationGracePeriodSeconds: 75
+      # The pod's first process then reaps the processes that tasks leave behind.
+      shareProcessNamespace: true
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
