@@ -213,11 +213,13 @@ async def test_expectations(site: Site) -> None:
 
 
 async def test_busy_pools_leave_room_for_new_clients(start: Start) -> None:
-    site = await start(connections=20)
+    site, clock = await start(connections=20), Clock()
     async with AsyncExitStack() as stack:
         await established(stack, site, 18)
         assert (await ask(site, PING)).headers["connection"] == "close"
         assert await is_served(site)
+        await clock.advance(SPARE_AFTER_S)
+        assert "connection" not in (await ask(site, PING)).headers
 
 
 def test_a_server_raises_its_limit_of_open_files() -> None:

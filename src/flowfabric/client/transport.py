@@ -170,7 +170,7 @@ class Transport:
 
         Raises: `Trouble` when there is none, saying whether the request may have been carried out.
         """
-        if len(request.body or b"") < LARGE_BYTES:
+        if request.long or len(request.body or b"") < LARGE_BYTES:
             return await self._exchange(request, timeout_s)
         if self._uploads >= self._uploads_max:
             base = self.endpoint.base

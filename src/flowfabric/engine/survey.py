@@ -116,9 +116,8 @@ class Survey:
         """Note the namespaces of some live runs for the next reading: their workers may open the store themselves."""
         for state in (PublicState.ACTIVE, PublicState.WAITING):
             if state in states:
-                for run in (
-                    await self._stores.execution.list(ExecutionList(state=state, limit=RUNS_SAMPLED))
-                ).executions:
+                page = await self._stores.execution.list(ExecutionList(state=state, limit=RUNS_SAMPLED))
+                for run in page.executions:
                     self.note(run.namespace)
 
     async def _count(self) -> list[Executions]:

@@ -99,6 +99,8 @@ class _DeadlineProtocol(HttpToolsProtocol):
             return
         self.shared.load.connections += 1
         self._counted = True
+        if self.shared.is_crowded():
+            self._make_room()
         self._expect(self.shared.deadlines.headers_s)
 
     def connection_lost(self, exc: Exception | None) -> None:

@@ -164,9 +164,8 @@ class _Server(uvicorn.Server):
         """Take all connections that wait. uvloop takes one in each round, so a busy server would starve new clients."""
         if queued := [*_accept_all(listening_socket)]:
             adopt = partial(asyncio.get_running_loop().connect_accepted_socket, self._protocol)
-            accepting = asyncio.gather(
-                *map(adopt, queued), return_exceptions=True
-            )  # some clients may have gone
+            # Some clients may have gone.
+            accepting = asyncio.gather(*map(adopt, queued), return_exceptions=True)
             self._accepting.add(accepting)
             accepting.add_done_callback(self._accepting.discard)
 
