@@ -176,7 +176,7 @@ async def test_settings_in_the_url(node: Node) -> None:
         wanted = {**SETTINGS, "statement_timeout": "7s", "application_name": "mine", "work_mem": "5MB"}
         for name, value in wanted.items():
             found = await connection.fetchval("SELECT current_setting($1)", name)
-            assert found == {"30000": "30s", "5000": "5s", "60000": "1min"}.get(value, value)
+            assert found == {"5000": "5s", "60000": "1min"}.get(value, value)
     finally:
         connection.terminate()
 
