@@ -9,7 +9,7 @@ from typing import Final
 from flowfabric.contract.step import StepDone
 
 BATCH_STEPS_MAX: Final = 1_000
-BATCH_BYTES_MAX: Final = 256 * 1024
+BATCH_BYTES_MAX: Final = 512 * 1024
 """Of several entries. Many proxies take 1 MiB, and encoding adds to the size."""
 
 Write = tuple[StepDone | None, asyncio.Future[None]]
