@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from typing import Final
-from weakref import WeakValueDictionary
 
 from flowfabric import open_files
+from flowfabric.backends.per_loop import PerLoop
 from flowfabric.deadlines import within
 
 WAITS_MIN, WAITS_MAX = 16, 1_024
@@ -43,14 +43,13 @@ class _Line:
             self._length -= 1
 
 
-_lines: Final[WeakValueDictionary[asyncio.AbstractEventLoop, _Line]] = WeakValueDictionary()
+_lines: Final = PerLoop(_Line)
 
 
 @asynccontextmanager
 async def take_turn(left_s: float) -> AsyncGenerator[bool]:
     """Yield within `left_s` whether the next read of a result may wait."""
-    loop = asyncio.get_running_loop()
-    line = _lines.get(loop) or _lines.setdefault(loop, _Line())
+    line = _lines.get()
     has_place = await line.take_place(left_s)
     try:
         yield has_place
