@@ -19,7 +19,7 @@ from flowfabric.contract import ids
 from flowfabric.contract.errors import Misuse, Refused
 from flowfabric.contract.ids import clip
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
-from flowfabric.contract.transient import TRANSIENT
+from flowfabric.contract.transient import is_unanswered
 from flowfabric.contract.worker import TaskRead
 from flowfabric.telemetry.printable import printable
 
@@ -58,9 +58,10 @@ async def check_fits(
     command = TaskRead(namespace=ids.Namespace(namespace), kind=ids.Kind(kind))
     try:
         task = await client.stores.worker.read_task(command)
-    except TRANSIENT:
-        raise
-    except Refused:  # the task is unpublished, or hidden from this token
+    except Refused as error:
+        if is_unanswered(error):
+            raise
+        # The task is unpublished, or hidden from this token.
         return {}
     if not task.input_schema:
         return {}

@@ -30,7 +30,7 @@ from flowfabric.contract.payloads import Payload
 from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG
 from flowfabric.contract.states import ATTEMPT_ENDED, TERMINAL_STATES, PublicState
 from flowfabric.contract.step import UNDOER, Journal, StepList
-from flowfabric.contract.transient import TRANSIENT
+from flowfabric.contract.transient import is_unanswered
 from flowfabric.payloads.reading import read_steps
 
 CALLED_MAX: Final = limits.FLOW_PAGE_MAX
@@ -150,9 +150,10 @@ async def _read_failure(stores: Stores, snapshot: ExecutionSnapshot) -> str:
 async def _read_called(stores: Stores, execution_id: ExecutionId, journal: Journal) -> tuple[Call, ...]:
     try:
         page = await stores.flow.list_members(FlowListMembers(flow_id=execution_id, limit=CALLED_MAX))
-    except TRANSIENT:
-        raise
-    except Refused:  # it has called nobody
+    except Refused as error:
+        if is_unanswered(error):
+            raise
+        # It has called nobody.
         return ()
     kept = {step.name for step in journal.steps}
     members: Sequence[MemberInfo] = [each for each in page.members if each.name != UNDOER]
