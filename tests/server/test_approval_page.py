@@ -99,6 +99,7 @@ async def test_headers(site: Site) -> None:
         (b"[1]", ["[\n  1\n]"]),
         (b"{}", ["{}"]),
         (b"[" * 9_000 + b"]" * 9_000, ["[[["]),
+        (b'{"a":%s}' % (b"[" * 500 + b"]" * 500), ["[[["]),
         (b'{"half', ['{"half']),
     ],
 )
@@ -106,6 +107,7 @@ async def test_exactly_what_is_approved(site: Site, about: bytes, shown: list[st
     """Every value is shown whole and in the order in which it stands, and beside it the text that was signed."""
     _, link = await asked(site, Payload(about))
     page = unescape((await site.get(link)).body.decode())
+    assert len(page) < 20_000 + 3 * len(about)
     for text in (*shown, '<button class="main"'):
         assert text in page
     assert unescape(page.partition("The exact text")[2].partition('dir="auto">')[2]).startswith(

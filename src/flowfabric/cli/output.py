@@ -110,7 +110,9 @@ def document(value: Any, *, pretty: bool = False) -> None:
 
     data = value if isinstance(value, bytes) else msgspec.json.encode(value)
     if pretty:
-        data = msgspec.json.format(data, indent=2)
+        from flowfabric.contract.nesting import indented
+
+        data = indented(data)
     sys.stdout.flush()
     sys.stdout.buffer.write(data + b"\n")
     sys.stdout.buffer.flush()

@@ -8,6 +8,9 @@ from __future__ import annotations
 from itertools import accumulate
 from typing import Final
 
+import msgspec
+
+INDENTED_DEPTH_MAX: Final = 32
 _STEPS: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 """Brackets as +1 and -1."""
 _OTHERS: Final = bytes(set(range(256)) - set(b'[{]}"'))
@@ -24,3 +27,12 @@ def check_depth(data: bytes, most: int) -> None:
     outside_of_strings = b"".join(marks.replace(b'""', b"").split(b'"')[::2])
     if max(accumulate(memoryview(outside_of_strings).cast("b")), default=0) > most:
         raise RecursionError(f"more than {most} levels")
+
+
+def indented(data: bytes, width: int = 2) -> bytes:
+    """Lay JSON out for reading, unless it is very deep: its blanks would grow with the square of its depth."""
+    try:
+        check_depth(data, INDENTED_DEPTH_MAX)
+    except RecursionError:
+        return data
+    return msgspec.json.format(data, indent=width)

@@ -26,6 +26,7 @@ from flowfabric.contract.errors import (
     SecretNotSet,
     WaitpointClosed,
 )
+from flowfabric.contract.nesting import indented
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.server import counting
 from flowfabric.server.answers import Answer
@@ -161,7 +162,7 @@ def _value(data: bytes | msgspec.Raw) -> str:
     with suppress(*_UNREADABLE):
         return msgspec.json.decode(data, type=str)
     with suppress(*_UNREADABLE):
-        return msgspec.json.format(bytes(data), indent=2).decode()
+        return indented(bytes(data)).decode()
     return bytes(data).decode()
 
 
