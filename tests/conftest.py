@@ -6,9 +6,11 @@ import gc
 import math
 import os
 import signal
+import ssl
 from collections.abc import Callable, Iterator
 from typing import Final
 
+import certifi
 import pytest
 import structlog
 from hypothesis import HealthCheck, settings
@@ -86,6 +88,14 @@ def servers_end() -> Iterator[None]:
     yield
     tests.valkey.session.close()
     tests.postgres.session.close()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def one_authority(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Trust one public authority: no test needs any, and aiohttp parses them all at import, for a fifth of a second."""
+    file = tmp_path_factory.getbasetemp() / "authority.pem"
+    file.write_text("".join(certifi.contents().partition(ssl.PEM_FOOTER)[:2]), encoding="ascii")
+    os.environ["SSL_CERT_FILE"] = str(file)
 
 
 @pytest.fixture(autouse=True)

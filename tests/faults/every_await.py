@@ -150,7 +150,7 @@ class Hunt:
         """Kill each victim, at some of the awaits or at all of them."""
         for victim in VICTIMS if self._kill_store is not None else VICTIMS[:2]:
             self._victim = victim
-            few = KILLS // 5
+            few = max(1, KILLS // 5)
             if few < POINTS:
                 for self._passes in chance.sample(range(POINTS), few):
                     await self._run()

@@ -62,7 +62,7 @@ LEASE_TTL_MS: Final = 1_000
 CLAIMS_AT_ONCE: Final = 2
 """Of each holder."""
 FRAMES: Final = 2
-OUTSTANDING_MAX: Final = 64
+OUTSTANDING_MAX: Final = 32
 PATIENCE_S: Final = 20.0
 """How long a test waits for something that must happen; never how long it takes."""
 SETTLE_S: Final = 60.0
@@ -210,7 +210,7 @@ class Load:
             except (Unavailable, ResourceExhausted):
                 # The latter when the store has just come back and everybody wants a connection at once.
                 self.unavailable += 1
-                await asyncio.sleep(0.02)  # sleeps: a client asks again shortly
+                await asyncio.sleep(0.1)  # sleeps: a client asks again shortly
 
     # Submitting ---------------------------------------------------------------------------------------------------
 

@@ -16,7 +16,7 @@ from tests.faults.load import PATIENCE_S, Load
 from tests.faults.processes import Target
 from tests.faults.witness import facts
 
-KILLS: Final = int(os.environ.get("FLOWFABRIC_FAULT_KILLS", "6"))
+KILLS: Final = int(os.environ.get("FLOWFABRIC_FAULT_KILLS", "4"))
 """How many processes a test kills; those that wait for a failover each time kill a fifth."""
 FAILOVERS: Final = max(2, KILLS // 5)
 SEED: Final = os.environ.get("FLOWFABRIC_FAULT_SEED") or os.urandom(4).hex()

@@ -15,13 +15,15 @@ import pytest
 HERE: Final = Path(__file__).parent
 INSTALLED: Final = HERE.parents[1] / "build" / "clients"
 PATIENCE_S: Final = 240.0
+ENVIRONMENT: Final = dict(os.environ)
+"""As it was before the tests: installing needs the machine's certificates."""
 
 
 def run(*command: str | Path, cwd: Path, **variables: str) -> str:
     """Run a program and return what it printed; the test fails with all of it when the program does."""
     done = subprocess.run(
         [*map(str, command)],
-        cwd=cwd, env={**os.environ, **variables}, capture_output=True, text=True, timeout=PATIENCE_S, check=False,
+        cwd=cwd, env={**ENVIRONMENT, **variables}, capture_output=True, text=True, timeout=PATIENCE_S, check=False,
     )  # fmt: skip
     assert done.returncode == 0, f"{command}\n{done.stdout}\n{done.stderr}"
     return done.stdout
@@ -31,7 +33,9 @@ def python_generator() -> Path:
     """Return the folder with the modules of openapi-python-client."""
     pip = (sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check")
     lock = HERE / "python" / "requirements.txt"
-    return _installed([lock], *pip, "--no-deps", "--require-hashes", "--target", ".", "-r", lock.name)
+    return _installed(
+        [lock], *pip, "--no-compile", "--no-deps", "--require-hashes", "--target", ".", "-r", lock.name
+    )
 
 
 def typescript_generator(project: Path = HERE / "typescript") -> Path:

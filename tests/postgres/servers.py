@@ -8,9 +8,12 @@ loopback port and ends with the test process, however that ends.
 
 from __future__ import annotations
 
+import atexit
 import os
+import shutil
 import signal
 import subprocess
+import tempfile
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -23,7 +26,8 @@ import psycopg
 from flowfabric.backends.postgres import migrate
 from flowfabric.contract.ids import PartitionCounts
 from flowfabric.provision.loopback import Option
-from flowfabric.provision.postgres import DATABASE, PostgresServer, find_binaries, version_of
+from flowfabric.provision.postgres import DATABASE, PASSWORD, PostgresServer, find_binaries, version_of
+from flowfabric.provision.unprivileged import place_for, server_user
 from tests.valkey.servers import eventually
 
 CALL_TIMEOUT_S: Final = 20
@@ -92,6 +96,14 @@ def send_signal(pids: Iterable[int], number: signal.Signals) -> None:
             os.kill(pid, number)
 
 
+@cache
+def _empty_cluster(binaries: Path) -> PostgresServer:
+    server = PostgresServer(Path(tempfile.mkdtemp(prefix="flowfabric-tests-")), binaries=binaries)
+    atexit.register(server.discard)
+    server.prepare()
+    return server
+
+
 class Node(PostgresServer):
     """A server to talk to and to do things to."""
 
@@ -100,6 +112,17 @@ class Node(PostgresServer):
     ) -> None:
         super().__init__(folder, options=options, binaries=binaries)
         self._lines: dict[str, psycopg.Connection[Any]] = {}
+
+    def prepare(self) -> None:
+        """Begin with a copy of an empty cluster: `initdb` takes over a second."""
+        if not (self.folder / PASSWORD).exists():
+            empty = _empty_cluster(self.binaries)
+            self.folder.chmod(0o711)
+            shutil.copy(empty.folder / PASSWORD, self.folder)
+            subprocess.run(
+                ["cp", "-a", empty.data, place_for(self.folder / "data", server_user())], check=True
+            )
+        super().prepare()
 
     # Talking ------------------------------------------------------------------------------------------------------
 

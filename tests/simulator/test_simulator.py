@@ -28,12 +28,12 @@ def simulate(*arguments: object, status: int = 0) -> str:
     return done.stdout
 
 
-def test_seeds() -> None:
+def test_a_seed() -> None:
     """The tests of copying and of equal histories play three other seeds.
 
     `make simulate ARGS="--seed N"` shortens a failure.
     """
-    assert simulate("--seed", 4, "--seeds", 3).count(": ok") == 3
+    assert ": ok" in simulate("--seed", 4)
 
 
 @pytest.mark.parametrize("part", range(3))

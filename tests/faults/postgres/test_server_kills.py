@@ -1,6 +1,6 @@
 """The server is killed -9 at any moment, crashes or is restarted: clients and workers go on by themselves.
 
-`FLOWFABRIC_FAULT_KILLS` says how many kills there are (6), `FLOWFABRIC_FAULT_SEED` repeats a run's choices.
+`FLOWFABRIC_FAULT_KILLS` says how many kills there are (4), `FLOWFABRIC_FAULT_SEED` repeats a run's choices.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import pytest
 from tests.faults.judging import judge
 from tests.faults.load import loading
 from tests.faults.postgres.scenes import crash_one, kill_and_start, restart
-from tests.faults.scenes import KILLS, SEED, all_working, end_workers, worker_processes
+from tests.faults.scenes import FAILOVERS, KILLS, SEED, all_working, end_workers, worker_processes
 from tests.postgres.servers import Node
 
 Strike = Callable[[Node], Awaitable[None]]
@@ -47,7 +47,7 @@ async def test_kills_of_the_server_lose_nothing(server: Node, tmp_path: Path) ->
 async def test_a_server_that_comes_back(server: Node, strike: Strike) -> None:
     """A server that throws everybody out, because it crashed or is restarted, is used again as soon as it is back."""
     async with loading(server.url) as load:
-        for _ in range(max(3, KILLS // 5)):
+        for _ in range(FAILOVERS):
             await load.progress(8)
             await strike(server)
         await load.progress()

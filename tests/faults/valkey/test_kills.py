@@ -1,6 +1,6 @@
 """Server and workers are killed -9 on a Valkey store, as they are on SQLite: nothing acknowledged is lost.
 
-`FLOWFABRIC_FAULT_KILLS` says how many processes are killed (6), `FLOWFABRIC_FAULT_SEED` repeats a run's choices.
+`FLOWFABRIC_FAULT_KILLS` says how many processes are killed (4), `FLOWFABRIC_FAULT_SEED` repeats a run's choices.
 """
 
 from __future__ import annotations

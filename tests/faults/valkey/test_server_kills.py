@@ -1,6 +1,6 @@
 """The server is killed -9 at any moment, alone or as a primary of a cluster: clients and workers go on by themselves.
 
-`FLOWFABRIC_FAULT_KILLS` says how many servers are killed (6), `FLOWFABRIC_FAULT_SEED` repeats a run's choices.
+`FLOWFABRIC_FAULT_KILLS` says how many servers are killed (4), `FLOWFABRIC_FAULT_SEED` repeats a run's choices.
 """
 
 from __future__ import annotations
