@@ -81,15 +81,14 @@ class Draft:
         self._found = found
         self._is_shared = is_shared
         self._now: dict[ExecutionId, Loaded] = dict(found.loaded)
-        self.changes: dict[ExecutionId, Change] = {
-            execution_id: Change(before=loaded, version=found.versions[execution_id])
-            for execution_id, loaded in found.loaded.items()
-        }
-        self.valid_until_ms = min(
-            [_valid_until_ms(loaded.record, found.now_ms) for loaded in found.loaded.values()],
-            default=found.now_ms + HOLDS_MS,
-        )
+        self.changes: dict[ExecutionId, Change] = {}
+        self.valid_until_ms = found.now_ms + HOLDS_MS
         """Until when a rule would decide the same: a lease, for example, must not run out before this is written."""
+        for execution_id, loaded in found.loaded.items():
+            self.changes[execution_id] = Change(before=loaded, version=found.versions[execution_id])
+            for at_ms in _instants_of(loaded.record):
+                if at_ms is not None and found.now_ms < at_ms <= self.valid_until_ms:
+                    self.valid_until_ms = at_ms - 1
 
     def decide(self, asked: DecisionRequest) -> Decision[Any]:
         """Decide for one caller.
@@ -101,15 +100,16 @@ class Draft:
             raise ExecutionNotFound(execution_id=asked.execution_id)
         if asked.attempt_id is not None and (former := self._found.formers.get(asked.attempt_id)):
             loaded = msgspec.structs.replace(loaded, former=former)
-        others = {each: self._now[each] for each in asked.beside if each in self._now}
         if self._is_shared:
             loaded = _with_documents(loaded, asked.wants)
-            others = {each: _with_documents(other, asked.wants) for each, other in others.items()}
-        if others:
-            loaded = msgspec.structs.replace(loaded, others=others)
         # When the server's clock jumps back, time stands still for these executions.
-        seen_ms = [each.record.last_mutation_at_ms for each in (loaded, *others.values())]
-        decision = asked.decide(loaded, max(self._found.now_ms, *seen_ms))
+        now_ms = max(self._found.now_ms, loaded.record.last_mutation_at_ms)
+        others: dict[ExecutionId, Loaded] = {}
+        for execution_id in asked.beside:
+            if (found := self._now.get(execution_id)) is not None:
+                others[execution_id] = _with_documents(found, asked.wants) if self._is_shared else found
+                now_ms = max(now_ms, found.record.last_mutation_at_ms)
+        decision = asked.decide(msgspec.structs.replace(loaded, others=others) if others else loaded, now_ms)
         self._take(asked.execution_id, decision)
         for execution_id, other in decision.others.items():
             self._take(execution_id, other)
@@ -147,14 +147,10 @@ class Draft:
 
 def _with_documents(loaded: Loaded, wants: Sequence[Wanted]) -> Loaded:
     """Return a run with only the documents that one caller has requested."""
-    if not loaded.documents:
-        return loaded
     wanted = set(wants)
-    kept = {
-        (kind, key): data
-        for (kind, key), data in loaded.documents.items()
-        if (kind, key) in wanted or (kind, None) in wanted
-    }
+    if wanted.issuperset(loaded.documents):
+        return loaded
+    kept = {key: data for key, data in loaded.documents.items() if key in wanted or (key[0], None) in wanted}
     return msgspec.structs.replace(loaded, documents=kept)
 
 
@@ -168,10 +164,10 @@ def left_of(documents: Mapping[DocumentKey, bytes], drop: Sequence[Wanted]) -> d
     }
 
 
-def _valid_until_ms(record: ExecutionRecord, now_ms: int) -> int:
-    """Return until when a decision made now holds: the record's next instant, after which a rule may say otherwise."""
+def _instants_of(record: ExecutionRecord) -> Sequence[int | None]:
+    """Return the instants from which a rule may decide otherwise."""
     attempt, lease, grant = record.attempt, record.lease, record.grant
-    instants: Sequence[int | None] = (
+    return (
         lease.expires_at_ms if lease is not None else None,
         attempt.timeout_at_ms if attempt is not None else None,
         grant.expires_at_ms if grant is not None else None,
@@ -180,5 +176,3 @@ def _valid_until_ms(record: ExecutionRecord, now_ms: int) -> int:
         record.reclaim_at_ms,
         record.retention_due_at_ms,
     )
-    ahead = [at_ms - 1 for at_ms in instants if at_ms is not None and at_ms > now_ms]
-    return min([now_ms + HOLDS_MS, *ahead])

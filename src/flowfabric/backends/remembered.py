@@ -18,17 +18,14 @@ from flowfabric.contract.states import PublicState
 
 def values_of(answer: FencedAnswer) -> list[Any] | None:
     """Return what a store keeps of an answer that a rule gave; None: it stays as it is."""
-    text = bytes(answer.reply)
-    reply = msgspec.json.decode(text)
-    match answer.operation:
-        case "execution.complete":
-            return [reply["completed_at_ms"]]
-        case "execution.fail" if reply["status"] == "retry_scheduled":
-            return [reply["status"], reply["delay_until_ms"], reply["retry_count"]]
-        case "execution.fail":
-            return [reply["status"]]
-        case _:
-            return None
+    if answer.operation not in ("execution.complete", "execution.fail"):
+        return None
+    reply = msgspec.json.decode(answer.reply)
+    if answer.operation == "execution.complete":
+        return [reply["completed_at_ms"]]
+    if reply["status"] == "retry_scheduled":
+        return [reply["status"], reply["delay_until_ms"], reply["retry_count"]]
+    return [reply["status"]]
 
 
 def reply_of(execution_id: ExecutionId, operation: str, values: list[Any]) -> msgspec.Raw:

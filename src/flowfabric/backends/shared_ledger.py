@@ -113,9 +113,10 @@ class SharedLedger:
         """Decide one round after the other until no caller waits."""
         try:
             while queue:
-                together = [queue.popleft() for _ in range(min(len(queue), TOGETHER_MAX))]
-                # Callers that were cancelled before their round are dropped.
-                callers = [caller for caller in together if not caller.answer.done()]
+                callers: list[_Caller] = []
+                while queue and len(callers) < TOGETHER_MAX:
+                    if not (caller := queue.popleft()).answer.done():  # else it was cancelled
+                        callers.append(caller)
                 if callers:
                     await self._answer(callers)
         finally:
@@ -131,7 +132,7 @@ class SharedLedger:
     async def _answer(self, callers: Sequence[_Caller]) -> None:
         """Decide a round, and answer each caller once the outcome is durable."""
         try:
-            outcomes = await self._take(callers)
+            outcomes = await self._go_on(callers) or await self._take(callers)
         except Exception as error:
             _fail(callers, error)
             return
@@ -149,9 +150,6 @@ class SharedLedger:
     async def _take(self, callers: Sequence[_Caller]) -> list[Outcome]:
         """Decide for all callers and write it, however often others are faster."""
         until = time.monotonic() + PATIENCE_S
-        outcomes = await self._go_on(callers)
-        if outcomes is not None:
-            return outcomes
         for tries in range(LOCKED_AFTER):
             outcomes = await self._try(self._records, callers)
             if outcomes is not None:
@@ -321,4 +319,4 @@ def _ask_further(callers: Sequence[_Caller], outcomes: Sequence[Outcome]) -> lis
         if isinstance(outcome, Decision) and (further := caller.asked.after(outcome)) is not None:
             caller.asked = further
             more |= dict.fromkeys(outcome.more or (further.execution_id, *further.beside))
-    return sorted(more, key=lambda each: each != callers[0].asked.execution_id)
+    return sorted(more, key=lambda each: each != callers[0].asked.execution_id) if more else []

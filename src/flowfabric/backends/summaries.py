@@ -64,10 +64,12 @@ def merge_frames(stream: StreamRecord, frames: Sequence[FrameInput]) -> Merge:
 
 def summary_versions(merge: Merge | None, frames: Sequence[FrameInput]) -> list[int | None]:
     """Return the version that each frame makes: None for all but the summary frames that are new."""
+    if merge is None:
+        return [None] * len(frames)
     found: list[int | None] = []
-    version = merge.version if merge is not None else 0
+    version = merge.version
     for frame in frames:
-        if merge is not None and frame.mode is FrameMode.SUMMARY and frame.sequence > merge.seen:
+        if frame.mode is FrameMode.SUMMARY and frame.sequence > merge.seen:
             version += 1
             found.append(version)
         else:
@@ -85,7 +87,7 @@ async def append_merged(
     Raises: as the store's functions, Unavailable.
     """
     command.check()
-    if not any(frame.mode is FrameMode.SUMMARY for frame in command.frames):
+    if FrameMode.SUMMARY not in {frame.mode for frame in command.frames}:
         return await append(command, None)
     for _ in range(MERGES_MAX):
         stream = await load_stream(command.execution_id, command.attempt_index)

@@ -61,10 +61,10 @@ def converter_of(kind: type[msgspec.Struct]) -> Callable[[msgspec.Struct], None]
         if name in _ENUMS_STAY.get(kind.__name__, ()):
             convert = _text_or_member
         names |= {f"default_{name}": field.default, f"type_{name}": exact, f"to_{name}": convert}
+        is_set = "" if field.default is msgspec.NODEFAULT else f"record.{name} is not default_{name} and "
         lines += [
-            f" value = record.{name}",
-            f" if value is not default_{name} and type(value) is not type_{name}:",
-            f"  put(record, {name!r}, to_{name}(value, {name!r}))",
+            f" if {is_set}type(record.{name}) is not type_{name}:",
+            f"  if (value := to_{name}(record.{name}, {name!r})) is not record.{name}: put(record, {name!r}, value)",
         ]
     exec("\n".join([*lines, " return None"]), names)  # noqa: S102 -- of names that the contract declares
     return names["convert"]

@@ -63,7 +63,8 @@ class FrameWriter:
         self._acked: int = lease.frame_sequence
         self._last_in_step: int = 0
         self._durable: bool = is_durable(lease)
-        self._queue: deque[FrameInput] = deque()
+        self._queue: deque[tuple[FrameInput, int]] = deque()
+        """Unsent frames, with their sizes."""
         self._queued_bytes: int = 0
         self._sent: deque[tuple[StreamAppend, int]] = deque()
         """The latest appends, with their sizes."""
@@ -107,8 +108,8 @@ class FrameWriter:
         self._last = frame.sequence
         if is_in_step():
             self._last_in_step = frame.sequence
-        self._queue.append(frame)
-        self._queued_bytes += _wire_bytes(frame)
+        self._queue.append((frame, size := _wire_bytes(frame)))
+        self._queued_bytes += size
         if self._durable:
             self._start_sending()
             await self._wait_acked(frame.sequence)
@@ -117,13 +118,12 @@ class FrameWriter:
             while len(self._queue) > QUEUE_FRAMES_MAX or self._queued_bytes > QUEUE_BYTES_MAX:
                 await self._wait_progress()
         elif self._sender is None and self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(LINGER_S, self._start_sending)
+            self._timer = asyncio.get_running_loop().call_later(LINGER_S, self._end_lingering)
         return frame.sequence
 
     async def flush(self) -> None:
         """Wait until every frame written so far is acknowledged."""
         if self._acked < self._last:
-            self._start_sending()
             await self._wait_acked(self._last)
         if self._error is not None:
             raise self._error
@@ -158,10 +158,13 @@ class FrameWriter:
         if self._error is not None:
             raise self._error
 
+    def _end_lingering(self) -> None:
+        """A flush leaves the timer to the next frames: a new one for each would cost more."""
+        self._timer = None
+        if self._queue:
+            self._start_sending()
+
     def _start_sending(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
         if self._sender is None and not self._closed:
             self._sender = start_aside(asyncio.get_running_loop(), self._send_all())
 
@@ -214,11 +217,11 @@ class FrameWriter:
         frames: list[FrameInput] = []
         size = 0
         while self._queue and len(frames) < BATCH_FRAMES_MAX:
-            cost = _wire_bytes(self._queue[0])
+            cost = self._queue[0][1]
             if frames and size + cost > BATCH_BYTES_MAX:
                 break
             size += cost
-            frames.append(self._queue.popleft())
+            frames.append(self._queue.popleft()[0])
         self._queued_bytes -= size
         batch = StreamAppend(
             execution_id=self._held.lease.execution_id,

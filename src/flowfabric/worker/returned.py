@@ -87,6 +87,8 @@ def decode_signal(name: str, value: object, decoder: TypedDecoder) -> Any:
 
 
 def _decoder_of(function: Callable[..., Any]) -> TypedDecoder:
+    if type(function) is FunctionType and (found := _DECODERS.get(function)) is not None:
+        return found
     while isinstance(function, partial) or hasattr(
         function, "__wrapped__"
     ):  # a task, or what has a decorator

@@ -92,24 +92,25 @@ class Completer:
         Making the calls takes a while. What else the turn sends, the next claim above all, goes out before, so that the
         server has something to do meanwhile.
         """
-        groups: dict[int, list[_Entry]] = {}
+        groups: dict[int, dict[str, _Entry]] = {}
         try:
             await asyncio.sleep(0)
             for entry in turn:
                 if entry.answer.done():
                     continue
-                group = groups.setdefault(entry.partition.number, [])
-                if len(group) >= TOGETHER_MAX or any(other.key == entry.key for other in group):
-                    self._turns.spawn(self._call(entry.partition, tuple(group)))
+                group = groups.setdefault(entry.partition.number, {})
+                if len(group) >= TOGETHER_MAX or entry.key in group:
+                    self._turns.spawn(self._call(tuple(group.values())))
                     group.clear()
-                group.append(entry)
+                group[entry.key] = entry
         except BaseException as error:
             tell((entry.answer for entry in turn), error)
             raise
         for group in groups.values():
-            self._turns.spawn(self._call(group[0].partition, group))
+            self._turns.spawn(self._call(tuple(group.values())))
 
-    async def _call(self, partition: Partition, group: Sequence[_Entry]) -> None:
+    async def _call(self, group: Sequence[_Entry]) -> None:
+        partition = group[0].partition
         try:
             answers = await self._calls.call(
                 partition,

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from functools import cache
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -291,9 +292,14 @@ def unpack(data: bytes, record: type[T]) -> T:
         raise Corrupt(f"a stored {record.__name__} cannot be read: {error}") from error
 
 
+@cache
+def _header_bytes(record: type[msgspec.Struct]) -> int:
+    return len(_header(len(record.__struct_fields__)))
+
+
 def pack(record: msgspec.Struct) -> bytes:
     """Encode a record as functions read it (a `MutableFields` always with all fields)."""
-    return msgspec.msgpack.encode(record)[len(_header(len(record.__struct_fields__))) :]
+    return msgspec.msgpack.encode(record)[_header_bytes(type(record)) :]
 
 
 def static_of(definition: ExecutionDefinition, rid: str, nonce: str | None, media: str, size: int) -> Static:

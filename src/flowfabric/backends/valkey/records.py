@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import random
 from collections.abc import AsyncGenerator, Collection, Sequence
+from itertools import chain
 from typing import Any, Final
 
 import msgspec
@@ -42,7 +43,7 @@ LOCK_MS: Final = 2_000
 """How long a lock lasts whose holder has died."""
 _READ: Final = (*FIELDS, "w", "u")
 _TRIES: Final = 8
-_STEP_MAX: Final = 2**16
+_STEP_BITS: Final = 16
 
 
 class _Version(msgspec.Struct, frozen=True):
@@ -142,52 +143,51 @@ class ValkeyRecords:
         """Write all changes, or none when an execution is not as it was read or that instant has passed."""
         if not changes:
             return CommitResult(is_done=True)
-        partition = self._partitions.of(changes[0].version.execution_id)
-        if all(change.after is None for change in changes):
+        first: _Version = changes[0].version
+        partition = self._partitions.of(first.execution_id)
+        if changes[0].after is None and all(change.after is None for change in changes):
             await self._calls.confirm(partition)
             return CommitResult(is_done=True)
-        versions: list[_Version] = [change.version for change in changes]
+        runs: list[str] = []
+        queues: list[str] = []
         payloads: list[str] = []
         documents: set[str] = set()
-        given: list[str | bytes | int] = []
-        for change, version in zip(changes, versions, strict=True):
+        values: list[str | bytes | int] = []
+        for change in changes:
+            version: _Version = change.version
+            uuid = execution_uuid(version.execution_id)
+            runs.append(partition.execution(uuid))
+            queues.append(partition.eligible(version.rid))
+            if change.after is None:
+                values += (version.packed, version.commits, b"", 0, 0)
+                continue
             before = unpack(version.packed, MutableFields)
             if change.clear_result and before.result:
                 payloads.append(partition.payload(before.result))
-            after = change.after
-            fields = list(fields_of(change, before, after)) if after is not None else []
-            packed = pack(packed_of(before, after, change.result)) if after is not None else b""
-            given += [version.packed, version.commits, packed, len(fields)]
-            given += [part for field in fields for part in field]
-            beside = list(changes_of(change))
-            given += [len(beside), *(part for each in beside for part in each)]
-            uuid = execution_uuid(version.execution_id)
-            documents |= {partition.documents(uuid, kind) for kind, *_ in beside}
-        step = random.randrange(1, _STEP_MAX)  # noqa: S311 -- no secret
+            fields = list(fields_of(change, before, change.after))
+            packed = pack(packed_of(before, change.after, change.result))
+            values += (version.packed, version.commits, packed, len(fields), *chain(*fields))
+            values.append(len(change.drop) + len(change.put))
+            for document in changes_of(change):
+                values += document
+                documents.add(partition.documents(uuid, document[0]))
+        step = 1 + random.getrandbits(_STEP_BITS)
         done, packed, *heads = await self._calls.call(
             partition,
             "execution_commit",
-            (
-                *(partition.due, partition.own, partition.lost),
-                *(partition.execution(execution_uuid(version.execution_id)) for version in versions),
-                *(partition.eligible(version.rid) for version in versions),
-                *payloads,
-                *documents,
-            ),
+            (partition.due, partition.own, partition.lost, *runs, *queues, *payloads, *documents),
             valid_until_ms=valid_until_ms,
             holder=self._holder,
             step=step,
-            changes=given,
+            changes=values,
         )
-        if self._calls.effects is not None:
+        if heads and self._calls.effects is not None:
             for rid, score in zip(heads[::2], heads[1::2], strict=True):
                 await self._calls.effects.head(partition, rid.decode(), score)
         if not packed:
             return CommitResult(is_done=done == 1)
-        commits = b"%d" % ((int(versions[0].commits) + step) % 10**12)
-        return CommitResult(
-            is_done=True, version=msgspec.structs.replace(versions[0], packed=packed, commits=commits)
-        )
+        commits = b"%d" % ((int(first.commits) + step) % 10**12)
+        return CommitResult(is_done=True, version=_Version(first.execution_id, packed, first.rid, commits))
 
     async def ask_places(self, wanted: Sequence[Placing]) -> Sequence[int]:
         """Take places in line, or give them back."""

@@ -103,8 +103,8 @@ class Failures:
 
     def go_on(self) -> None:
         """Note that the current task gets a result. A step that it begins at once answers no other task."""
-        self._going_on = asyncio.current_task()
-        asyncio.get_running_loop().call_soon(self._stop_going_on, self._going_on)
+        self._going_on = asyncio.current_task(self._run.loop)
+        self._run.loop.call_soon(self._stop_going_on, self._going_on)
 
     def _stop_going_on(self, task: asyncio.Task[Any] | None) -> None:
         if self._going_on is task:

@@ -61,11 +61,11 @@ class WrittenFrames:
         known = self._known or await self._read()
         hasher = _hasher_of(payload.content_type, *more).copy()
         hasher.update(comparable(payload))
-        digest = [hasher.hexdigest()]
-        found = known[self._at : self._at + 1] == digest
+        digest = hasher.hexdigest()
+        found = self._at < len(known) and known[self._at] == digest
         if not found:
             self._differs_at = self._at if self._differs_at is None else self._differs_at
-            known[self._at :] = digest
+            known[self._at :] = (digest,)
         self._at += 1
         return found
 

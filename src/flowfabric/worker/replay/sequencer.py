@@ -162,7 +162,7 @@ class Sequencer:
 
     def take_turn(self, name: str, turn: Turn) -> bool:
         """Take a turn at once if it is next, and no other task can still be acting on the previous one."""
-        is_own = asyncio.current_task() is self._run.own_task
+        is_own = asyncio.current_task(self._run.loop) is self._run.own_task
         self._is_sequential = self._is_sequential and is_own
         if turn is NEW:
             return self._is_loaded and not self._is_replaying
@@ -256,7 +256,9 @@ class Sequencer:
         """
         if _IS_INSTANT.get():  # a part of another one, which would wait for it
             return await call
-        self._is_sequential = self._is_sequential and asyncio.current_task() is self._run.own_task
+        self._is_sequential = (
+            self._is_sequential and asyncio.current_task(self._run.loop) is self._run.own_task
+        )
         released: asyncio.Future[None] = self._run.loop.create_future()
         if self._is_sequential:
             released.cancel()
@@ -399,7 +401,9 @@ class Sequencer:
 
     @property
     def _has_work(self) -> bool:
-        return bool(self._notes or self._calls) or self._has_turns
+        if self._unstored or self._notes or self._calls:
+            return True
+        return bool(self._due or self._waiters) and self._has_turns
 
     @property
     def _has_turns(self) -> bool:
@@ -424,7 +428,7 @@ class Sequencer:
                     await self._store_notes()
                 elif not self._has_turns:
                     await self._end_calls()
-                elif self._unstored and (self._is_replaying or not self._due):
+                elif self._unstored and (not self._due or self._is_replaying):
                     await self._store_turn()
                 elif self._is_replaying:
                     await self._replay_turn()
@@ -508,7 +512,8 @@ class Sequencer:
         stored = await self._write(batch := pop_batch(self._unstored))
         if self._countdown is not None:
             await self._countdown
-        await self._end_calls()
+        if self._busy or self._calls:
+            await self._end_calls()
         # A result that is read again is stored again, and has had its turn.
         if self._waiters and not any(step and self._journal.had(step.name) for step, _ in batch):
             await self._give_late_turns()
