@@ -350,6 +350,7 @@ class HttpStores:
             answer = await (hedge(send, RENEWAL_HEDGE_S) if isinstance(command, LeaseRenew) else send())
             if 200 <= answer.status < 300:
                 return answer
+            # No variable holds the error: it would be a cycle with this frame.
             error = partial(
                 self._error, answer, operation.name, is_change=operation.repeatable is not Repeatable.READ
             )

@@ -1,8 +1,8 @@
 """One HTTP exchange at a time: connections, deadlines, bounds, and what a failure says about the request's fate.
 
 This module never sends anything twice: it reports whether a failed request may have been carried out, and
-`flowfabric.client.resend` decides. Redirects are not followed, proxies of the environment are ignored unless asked
-for, replies are read up to a bound and never decompressed.
+`flowfabric.client.resend` decides. Redirects are not followed, the usual variables for proxies count only on
+request, replies are read up to a bound and never decompressed.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import io
 import math
+import os
 import time
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import asynccontextmanager
@@ -24,6 +25,7 @@ from aiohttp.tracing import Trace
 from yarl import URL
 
 from flowfabric.client.endpoint import Endpoint
+from flowfabric.client.proxy import PROXY_VARIABLE, find_proxy
 from flowfabric.client.resend import retry_after_s
 from flowfabric.client.tokens import Token
 from flowfabric.contract.errors import FlowFabricError, Misuse, OutcomeUnknown, Unavailable
@@ -44,6 +46,12 @@ QUICK_SHARE: Final = 0.25
 _READ_BYTES: Final = 256 * 1024
 _BYTES_AT_ONCE: Final = 512 * 1024
 """Larger bodies are written piece by piece, so that the event loop is not held up."""
+_NOT_SENT: Final = (
+    aiohttp.ClientConnectorError,
+    aiohttp.ClientHttpProxyError,
+    aiohttp.ConnectionTimeoutError,
+    aiohttp.InvalidURL,
+)
 
 
 class Trouble(Exception):
@@ -129,6 +137,7 @@ class Transport:
         self.has_token: Final = token is not None
         self._headers: dict[str, str] = {"User-Agent": user_agent, "Accept-Encoding": "identity"}
         self._trust_environment: bool = trust_environment
+        self._proxy: Final = find_proxy(endpoint.base)
         self._reply_bytes_max: int = reply_bytes_max
         self._session: aiohttp.ClientSession | None = None
         self._connector: _Connector | None = None
@@ -257,6 +266,8 @@ class Transport:
             headers["Authorization"] = self._token.header
         if request.body is not None:
             headers["Content-Type"] = "application/json"
+        if (proxy := self._proxy) and url.scheme == "http":  # there is no tunnel
+            headers |= proxy.login
         try:
             async with session.request(
                 request.method,
@@ -264,11 +275,13 @@ class Transport:
                 data=_data(request.body),
                 headers=headers,
                 allow_redirects=False,
+                proxy=f"http://{proxy.address}" if proxy else None,
+                proxy_headers=proxy.login if proxy else None,
                 timeout=_connecting_before(deadline),
             ) as response:
                 self._note(response)
                 yield response
-        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, aiohttp.InvalidURL) as error:
+        except _NOT_SENT as error:
             raise self._trouble(error, request, sent=False) from error
         except (aiohttp.ClientError, ConnectionError) as error:
             raise self._trouble(error, request, sent=True) from error
@@ -350,16 +363,27 @@ class Transport:
             return Trouble(OutcomeUnknown(message, url=base), sent=True)
         if isinstance(error, aiohttp.ClientConnectorCertificateError | aiohttp.ClientSSLError):
             message = f"cannot make a secure connection to {base} ({_reason(error)}): check its certificate"
+        elif isinstance(error, aiohttp.ClientHttpProxyError):
+            message = (
+                f"the proxy refuses a tunnel to {base} with status {error.status}: check its login and rules"
+            )
+        elif self._proxy is not None:
+            message = f"{base} cannot be reached through {self._proxy.address} ({_reason(error)}): check {PROXY_VARIABLE}"
         elif seconds is not None or isinstance(error, aiohttp.ConnectionTimeoutError):
-            message = f"{base} cannot be reached in time: check the address and the network"
+            message = f"{base} cannot be reached in time: check the address and the network{_proxy_hint()}"
         elif isinstance(error, aiohttp.ClientConnectorDNSError):
-            message = f"the host of {base} is not known: check the address"
+            message = f"the host of {base} is not known: check the address{_proxy_hint()}"
         else:
             message = (
                 f"no server answers at {base} ({_reason(error)}): start one with `flowfabric serve`, or "
                 "`flowfabric dev app.py` while developing, or give another URL"
             )
         return Trouble(Unavailable(message, url=base), sent=False)
+
+
+def _proxy_hint() -> str:
+    has_proxy = os.environ.get("HTTPS_PROXY") or os.environ.get("https_proxy")
+    return f", or set {PROXY_VARIABLE} if it needs your proxy" if has_proxy else ""
 
 
 def _connecting_before(deadline: asyncio.Timeout) -> aiohttp.ClientTimeout:

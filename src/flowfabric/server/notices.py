@@ -20,10 +20,12 @@ from urllib.parse import urlsplit
 import msgspec
 
 from flowfabric.backends.composed.notice import id_of, look, read
+from flowfabric.client.proxy import find_proxy
 from flowfabric.client.resend import retry_after_s
 from flowfabric.client.webhooks import sign_webhook
 from flowfabric.contract import limits
 from flowfabric.contract.backend import Backend
+from flowfabric.contract.errors import Misuse
 from flowfabric.contract.execution import ExecutionComplete, ExecutionDelay, ExecutionFail
 from flowfabric.contract.ids import WorkerId, WorkerInstance
 from flowfabric.contract.lease import Lease, LeaseClaim
@@ -146,22 +148,27 @@ class Notices:
                 return await asyncio.to_thread(post, settings.notice_url, body, headers)
         except TimeoutError:
             return "the receiver took too long"
-        except (OSError, http.client.HTTPException) as error:
+        except (OSError, http.client.HTTPException, Misuse) as error:
             return f"the receiver cannot be reached: {error or type(error).__name__}"
 
 
 def post(address: str, body: bytes, headers: dict[str, str]) -> Answer:
     """Send a request to this address and no other, whatever the answer says."""
     where = urlsplit(address)
-    assert where.hostname is not None, "the settings are checked"
+    proxy, host = find_proxy(address), where.netloc.rpartition("@")[2]
+    path = (where.path or "/") + (f"?{where.query}" if where.query else "")
+    first = proxy.address if proxy else host
     if where.scheme == "https":
         connection = http.client.HTTPSConnection(
-            where.hostname, where.port, timeout=ANSWER_S, context=ssl.create_default_context()
+            first, timeout=ANSWER_S, context=ssl.create_default_context()
         )
+        if proxy:
+            connection.set_tunnel(host, headers=proxy.login)
     else:
-        connection = http.client.HTTPConnection(where.hostname, where.port, timeout=ANSWER_S)
+        connection = http.client.HTTPConnection(first, timeout=ANSWER_S)
+        if proxy:
+            path, headers = f"http://{host}{path}", headers | proxy.login
     try:
-        path = (where.path or "/") + (f"?{where.query}" if where.query else "")
         connection.request("POST", path, body, {"Content-Type": "application/json", **headers})
         answer = connection.getresponse()
         return Answer(answer.status, retry_after_s(answer.getheader("Retry-After")))

@@ -13,11 +13,12 @@ from typing import Final
 
 from flowfabric.provision.loopback import HOST
 
+NAME: Final = "work.test"
 _TLS_REQUEST: Final = struct.pack("!II", 8, 80_877_103)
 
 
 def certify(folder: Path) -> None:
-    """Make `ca.pem`, and `server.pem` for 127.0.0.1 with its key."""
+    """Make `ca.pem`, and `server.pem` for 127.0.0.1 and `NAME`, with its key."""
     key = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
     for command in (
         (
@@ -41,7 +42,7 @@ def certify(folder: Path) -> None:
             *("-days", "2", "-extfile", "names.cnf", "-out", "server.pem"),
         ),
     ):
-        (folder / "names.cnf").write_text(f"subjectAltName=IP:{HOST}\n")
+        (folder / "names.cnf").write_text(f"subjectAltName=IP:{HOST},DNS:{NAME}\n")
         subprocess.run(["openssl", *command], cwd=folder, check=True, capture_output=True)
 
 
