@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import uuid
+from itertools import product
 
 import pytest
 from hypothesis import given, strategies as st
@@ -192,3 +193,27 @@ def test_ids_of_a_batch_lie_together(flow: int, many: int) -> None:
         assert len(set(partitions[start : start + row])) == 1
     if flow > 1_000 and row == 1:
         assert len(set(partitions)) > 50
+
+
+@pytest.mark.parametrize("partition", [0, 255, 256, 65_535])
+def test_the_quick_check_agrees_with_the_parser(partition: int) -> None:
+    """Each character is replaced, left out, or gets a neighbour."""
+
+    def takes(read, *arguments: str) -> bool:
+        try:
+            read(*arguments)
+        except InvalidInput:
+            return False
+        return True
+
+    good = f"{{fp:{partition}}}:01234567-89ab-4def-8c00-000000000000"
+    for at, skipped, other in product(range(len(good) + 1), (0, 1), ("", *"09afgF-:}\n \u0660\ud800")):
+        text = good[:at] + other + good[at + skipped :]
+        assert takes(ids.check_execution_id, text, "id") == takes(ids.parse_execution_id, text), text
+    assert ids.execution_partition(good) == partition
+
+
+def test_minted_uuids_are_distinct_and_of_version_4() -> None:
+    minted = {ids.mint_uuid() for _ in range(1_000)}
+    assert len(minted) == 1_000
+    assert minted == {str(uuid.UUID(each, version=4)) for each in minted}

@@ -6,7 +6,7 @@ for each store, in its `record`. What must stay true: `record_of` is the inverse
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from flowfabric.backends.definitions import decode_document
 from flowfabric.backends.vectors import NUMBERS, VECTORS
@@ -16,6 +16,8 @@ from flowfabric.contract.ids import ExecutionId, Namespace, WorkerId, WorkerInst
 from flowfabric.contract.lease import ExpiredLease, Lease, LeaseRecord
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.states import AttemptRecordState, AttemptType, StreamClosedReason
+
+_ATTEMPT_TYPES: Final = {each.value: each for each in AttemptType}
 
 
 class NamedRow(Protocol):
@@ -131,7 +133,7 @@ def lease_of(
         renewal_deadline_ms=expires_at_ms - ttl_ms // 3,
         attempt_id=row["attempt_id"],
         attempt_index=row["attempt_index"],
-        attempt_type=AttemptType(row["attempt_type"]),
+        attempt_type=_ATTEMPT_TYPES[row["attempt_type"]],
         resumed=row["attempt_epoch"] != row["lease_epoch"],
         attempt_timeout_at_ms=row["timeout_at_ms"],
         deadline_at_ms=row["deadline_at_ms"],

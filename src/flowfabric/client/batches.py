@@ -42,7 +42,8 @@ SIGNAL_BYTES: Final = 128
 def request_bytes(item: ExecutionCreate) -> int:
     """Return an upper bound of what an item takes in a request's body."""
     size = ITEM_BYTES + _text(item.kind, item.namespace, item.lane, item.creator, item.idempotency_key)
-    size += sum(_text(key, value) + 8 for key, value in item.tags.items())
+    for key, value in item.tags.items():
+        size += _text(key, value) + 8
     if item.policy is not None:
         size += ITEM_BYTES
         if item.policy.routing_requirements is not None:
@@ -55,7 +56,7 @@ def request_bytes(item: ExecutionCreate) -> int:
 
 def _text(*texts: str | None) -> int:
     # A control character becomes six bytes in JSON.
-    return sum(len(text) * 6 + 4 for text in texts if text is not None)
+    return 6 * sum(map(len, filter(None, texts))) + 4 * len(texts)
 
 
 def next_chunk(

@@ -186,6 +186,8 @@ def mark_last(record: ExecutionRecord, fence: Fence | None, operation: str) -> E
 
 def has_sent_last(loaded: Loaded, operation: str) -> bool:
     """Say whether the present holder has."""
-    attempt, mark = loaded.record.attempt, (operation, _LAST, loaded.record.lease_epoch)
-    answered = attempt.answered if attempt is not None else ()
-    return any((each.operation, each.digest, each.lease_epoch) == mark for each in answered)
+    record = loaded.record
+    for each in record.attempt.answered if record.attempt is not None else ():
+        if each.digest == _LAST and each.operation == operation and each.lease_epoch == record.lease_epoch:
+            return True
+    return False

@@ -57,7 +57,7 @@ def keep_unset(function: Callable[..., Any], value: object, payload: Payload) ->
 
 def find_step_change(function: Callable[..., Any], value: object, decoded: object) -> str | None:
     """Say how the value that a handler gets differs from the one that the step's function has returned."""
-    is_same = value is decoded or isinstance(value, bytes | bytearray)
+    is_same = value is decoded or isinstance(value, (bytes, bytearray))
     return None if is_same else find_change(value, decoded, _decoder_of(function).annotation)
 
 

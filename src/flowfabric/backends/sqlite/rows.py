@@ -159,9 +159,20 @@ def load_documents(
     """Load the documents that exist beside each of some runs, with one statement."""
     found: dict[int, dict[DocumentKey, bytes]] = {seq: {} for seq in seqs}
     named = [each for each in wants if each[1] is not None]
-    kinds = [kind for kind, key in wants if key is None]
-    lists = {"seqs": encode(seqs).decode(), "named": encode(named).decode(), "kinds": encode(kinds).decode()}
-    for seq, kind, key, data in snapshot.execute(_SQL["load_documents"], lists).fetchall():
+    if len(seqs) == 1 and len(named) == len(wants) == 2:  # as for a step; lists take twice as long
+        (first_kind, first), (last_kind, last) = named
+        stored = snapshot.all(
+            _SQL["load_two_documents"], (*seqs, str(first_kind), first, *seqs, str(last_kind), last)
+        )
+    else:
+        kinds = [kind for kind, key in wants if key is None]
+        lists = {
+            "seqs": encode(seqs).decode(),
+            "named": encode(named).decode(),
+            "kinds": encode(kinds).decode(),
+        }
+        stored = snapshot.all(_SQL["load_documents"], lists)
+    for seq, kind, key, data in stored:
         found[seq][_KINDS[kind], key] = data
     return found
 

@@ -18,7 +18,7 @@ import msgspec
 from flowfabric.backends.pending_changes import Change, CommitResult, LoadedRuns
 from flowfabric.backends.valkey.calling import Calls
 from flowfabric.backends.valkey.documents import Documents, changes_of
-from flowfabric.backends.valkey.encoding import answers_of, fields_of, packed_of
+from flowfabric.backends.valkey.encoding import answers_of, encode_change
 from flowfabric.backends.valkey.fairness import ask_places
 from flowfabric.backends.valkey.keys import Partition, Partitions
 from flowfabric.backends.valkey.record import (
@@ -26,7 +26,6 @@ from flowfabric.backends.valkey.record import (
     MutableFields,
     Static,
     decode,
-    pack,
     superseded_of,
     unpack,
 )
@@ -164,8 +163,7 @@ class ValkeyRecords:
             before = unpack(version.packed, MutableFields)
             if change.clear_result and before.result:
                 payloads.append(partition.payload(before.result))
-            fields = list(fields_of(change, before, change.after))
-            packed = pack(packed_of(before, change.after, change.result))
+            packed, fields = encode_change(change, before, change.after)
             values += (version.packed, version.commits, packed, len(fields), *chain(*fields))
             values.append(len(change.drop) + len(change.put))
             for document in changes_of(change):

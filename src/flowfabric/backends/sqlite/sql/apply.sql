@@ -15,6 +15,9 @@ UPDATE execution SET
     lost_at_ms = ?, record = ?
 WHERE seq = ?;
 
+-- name: touch_execution
+UPDATE execution SET record = ? WHERE seq = ?;
+
 -- name: reindex_execution
 UPDATE execution SET
     public_state = ?, ready_rank = ?, eligible_since_ms = ?, due_at_ms = ?, due_kind = ?, holder = ?, claim_id = ?,

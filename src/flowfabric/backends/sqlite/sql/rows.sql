@@ -25,6 +25,11 @@ SELECT record FROM attempt WHERE seq = ? AND attempt_index >= ? ORDER BY attempt
 -- name: load_document
 SELECT data FROM document WHERE seq = ? AND kind = ? AND key = ?;
 
+-- name: load_two_documents
+SELECT seq, kind, key, data FROM document WHERE seq = ? AND kind = ? AND key = ?
+UNION ALL
+SELECT seq, kind, key, data FROM document WHERE seq = ? AND kind = ? AND key = ?;
+
 -- JSON lists: row numbers, pairs of kind and key, and kinds that are read whole.
 -- name: load_documents
 SELECT d.seq, d.kind, d.key, d.data
