@@ -107,6 +107,13 @@ def fresh_counts() -> Iterator[None]:
 
 
 @pytest.fixture
+def two_looks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Have fsck confirm a finding once and without a pause, in a store that nothing else changes."""
+    monkeypatch.setattr("flowfabric.backends.fsck.LOOKS", 2)
+    monkeypatch.setattr("flowfabric.backends.fsck.PAUSE_S", 0)
+
+
+@pytest.fixture
 def empty_node() -> Node:
     """The session's Valkey server, without data. Shared: see `tests.valkey.session`."""
     return tests.valkey.session.empty_node()

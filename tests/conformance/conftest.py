@@ -90,6 +90,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         among = ways[1:] if _is_ruled(definition.path) else [way for way in ways if way in ALIKE]
         taken = among[crc32(definition.nodeid.encode()) % len(among)]
         ways = [way for way in ways if way not in among or way == taken]
+        if one_case and taken in ("sqlite-file", REMOTE):  # they pass through the first store's code
+            ways.remove(FIRST)
     metafunc.parametrize("access", ways, indirect=True)
 
 
