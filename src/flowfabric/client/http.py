@@ -242,7 +242,7 @@ class HttpStores:
         """Return the capabilities, asked for again now and then while the server lacks what this command uses."""
         known = self._capabilities
         if known is not None and (
-            now < self._learned_at + older.LEARN_AGAIN_S or set(older.wants(command)) <= set(known.accepts)
+            now < self._learned_at + older.LEARN_AGAIN_S or older.wants(command) <= set(known.accepts)
         ):
             return known
         return await self._learn(now + self._timeout_s)

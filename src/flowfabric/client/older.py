@@ -7,11 +7,11 @@ out for one that does not; a field that would change the outcome is sent, and it
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
-from flowfabric.contract.backend import DISPENSABLE, Capabilities
+from flowfabric.contract.backend import ACCEPTED, DISPENSABLE, Capabilities
 from flowfabric.contract.errors import FlowFabricError, MethodNotAllowed, RouteNotFound
 from flowfabric.contract.execution import ExecutionCreateMany
 from flowfabric.contract.field_types import fields_of
@@ -32,24 +32,20 @@ _PARTS: Final[Mapping[type[msgspec.Struct], str]] = {
 """Commands that hold others, and where."""
 
 
-def wants(command: msgspec.Struct) -> tuple[str, ...]:
+def wants(command: msgspec.Struct) -> set[str]:
     """Return the fields that this command uses and an earlier server may not know, by their names in capabilities."""
-    found = _dispensable_fields_of(command)
-    if (fence := getattr(command, "fence", None)) is not None:
-        found += _dispensable_fields_of(fence)
     where = _PARTS.get(type(command))
-    if where is not None:
-        found = tuple(
-            dict.fromkeys(
-                (*found, *(name for part in getattr(command, where) for name in _dispensable_fields_of(part)))
-            )
-        )
-    return found
-
-
-def _dispensable_fields_of(command: msgspec.Struct) -> tuple[str, ...]:
-    kind: type[msgspec.Struct] = type(command)
-    return tuple(f"{kind.__name__}.{name}" for name in DISPENSABLE.get(kind, ()) if getattr(command, name))
+    parts: tuple[Any, ...] = (
+        command,
+        getattr(command, "fence", None),
+        *(getattr(command, where) if where else ()),
+    )
+    return {
+        f"{part.__class__.__name__}.{name}"
+        for part in parts
+        for name in DISPENSABLE.get(part.__class__, ())
+        if getattr(part, name)
+    }
 
 
 def explain_older(error: FlowFabricError, what: str, url: str) -> FlowFabricError:
@@ -95,12 +91,12 @@ class Fitter:
                 command = msgspec.structs.replace(
                     command, fence=msgspec.structs.replace(fence, write=0, after="")
                 )
-        return without_unknown(command, capabilities)
+        return command if capabilities.accepts == ACCEPTED else without_unknown(command, capabilities)
 
 
 def without_unknown(command: msgspec.Struct, capabilities: Capabilities) -> msgspec.Struct:
     """Leave out what the server would refuse and can do without."""
-    unknown = set(wants(command)).difference(capabilities.accepts)
+    unknown = wants(command).difference(capabilities.accepts)
     if not unknown:
         return command
     kind = type(command)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable
-from functools import partial
+from functools import lru_cache, partial
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -97,6 +97,13 @@ class Payload(msgspec.Struct, frozen=True):
 CheckedPayload = Annotated[Payload, partial(Payload.check, bytes_max=limits.PAYLOAD_BYTES_MAX)]
 
 
+@lru_cache(maxsize=1_024)  # each step and frame of a lease names them
+def _check_lease(lease_id: str, attempt_id: str, epoch: int) -> None:
+    ids.check_uuid(lease_id, "lease_id")
+    ids.check_uuid(attempt_id, "attempt_id")
+    ids.check_range(epoch, "lease_epoch", 0, 2**53 - 1)
+
+
 class Fence(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """Proof of holding one particular lease: all three parts, or the call is refused.
 
@@ -119,9 +126,7 @@ class Fence(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
         """Refuse a fence with a part missing or malformed."""
         if self.lease_id is None or self.lease_epoch is None or self.attempt_id is None:
             raise PartialFence
-        ids.check_uuid(self.lease_id, "lease_id")
-        ids.check_uuid(self.attempt_id, "attempt_id")
-        ids.check_range(self.lease_epoch, "lease_epoch", 0, 2**53 - 1)
+        _check_lease(self.lease_id, self.attempt_id, self.lease_epoch)
         if self.write:
             ids.check_range(self.write, "write", 0, write_numbers.NUMBER_MAX)
         if self.after and not write_numbers.FORM.fullmatch(self.after):
