@@ -134,6 +134,14 @@ async def test_the_results_of_a_map_over_a_set_belong_to_its_members(ff, caplog)
     assert not caplog.messages
 
 
+@pytest.mark.parametrize(
+    ("items", "warns"), [(NAMES, True), (sorted(NAMES), False), ({8, 1}, False), ({"a"}, False)]
+)
+def test_a_workflow_warns_of_an_order_that_differs(items, warns: bool, caplog) -> None:
+    app.workflow("sets").map(take, items)
+    assert ("sorted(items)" in caplog.text) is warns
+
+
 def test_stored_orders_stay() -> None:
     """Runs under way have these bytes."""
     about = {"z": {8, 1}, "a": [3, 2], "cents": {Decimal(10), Decimal(9)}}

@@ -155,7 +155,7 @@ class WorkerClient:
     ) -> ClaimedTask | None:
         """Ask for a grant in this queue, or in `default`, and use it; None when nothing there may run here.
 
-        (`lane` is its former name.)
+        `lane` is the former name of `queue`. A grant goes by queue and capabilities alone, not by `tasks`.
 
         Raises: `WorkerAtCapacity` before anything is asked for.
         """
