@@ -368,7 +368,7 @@ class Transport:
                 f"the proxy refuses a tunnel to {base} with status {error.status}: check its login and rules"
             )
         elif self._proxy is not None:
-            message = f"{base} cannot be reached through {self._proxy.address} ({_reason(error)}): check {PROXY_VARIABLE}"
+            message = f"{base} cannot be reached through the proxy {self._proxy.address} ({_reason(error)})"
         elif seconds is not None or isinstance(error, aiohttp.ConnectionTimeoutError):
             message = f"{base} cannot be reached in time: check the address and the network{_proxy_hint()}"
         elif isinstance(error, aiohttp.ClientConnectorDNSError):

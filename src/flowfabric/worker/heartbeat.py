@@ -427,7 +427,10 @@ class LeaseKeeper:
         if frame is not None:
             where = traceback.extract_stack(frame, limit=1)[-1]
             found["at"] = f"{where.filename}:{where.lineno} in {where.name}"
-        found["hint"] = "use `def` instead of `async def`, or asyncio.to_thread, for work that blocks"
+        found["hint"] = (
+            "use `def` instead of `async def`, or asyncio.to_thread, for work that blocks; "
+            "process=True for work that computes"
+        )
         return found
 
 

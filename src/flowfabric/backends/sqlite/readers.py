@@ -106,7 +106,8 @@ class Readers:
                 try:
                     if connection is None:
                         connection = opening.connect(self._target, read_only=True)
-                    job.reply = self._run(connection, job)
+                    with self._writer.pacer:
+                        job.reply = self._run(connection, job)
                 except sqlite3.Error as error:
                     job.error = faults.translate(error)
                     if connection is not None and not faults.is_interrupted(error):

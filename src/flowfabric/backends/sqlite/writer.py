@@ -26,6 +26,7 @@ from flowfabric.backends.sqlite import faults, opening
 from flowfabric.backends.sqlite.catalog import Catalog
 from flowfabric.backends.sqlite.news import News
 from flowfabric.backends.sqlite.opening import Target
+from flowfabric.backends.sqlite.pacing import Pacer
 from flowfabric.backends.sqlite.rows import Snapshot
 from flowfabric.backends.sqlite.wake import Post
 from flowfabric.backends.sqlite.wal import Log
@@ -164,6 +165,7 @@ class Writer:
         self._post = post
         self._log = log
         self.refusals: Final = Refusals()
+        self.pacer: Final = Pacer()
         self._catalog = Catalog()
         self._queue: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
         self._version = -1
@@ -180,6 +182,7 @@ class Writer:
         """None where one event loop does everything, so that its time stands still meanwhile."""
         if target.path is not None or not is_virtual(asyncio.get_running_loop()):
             self._thread = threading.Thread(target=self._serve, name="flowfabric-writer", daemon=True)
+            self.pacer.start()
             self._thread.start()
 
     async def write(
@@ -289,11 +292,13 @@ class Writer:
                     group.append(job)
                     weight += job.weight
             try:
-                self._group(group)
+                with self.pacer:
+                    self._group(group)
             except Exception as error:
                 self._undo(reopen=True)
                 self._fail(group, error)
             self._tend(idle=False)
+        self.pacer.close()
         self._disconnect()
 
     def _next_job(self) -> _Job | None:
@@ -307,7 +312,7 @@ class Writer:
     def _tend(self, *, idle: bool) -> None:
         """Copy the log back if it is time, between two groups. Failing is no harm: it is tried again."""
         if self._connection is not None and self._log.is_due(idle=idle):
-            with contextlib.suppress(sqlite3.Error, FlowFabricError):
+            with self.pacer, contextlib.suppress(sqlite3.Error, FlowFabricError):
                 self._log.copy_back(self._write_lock)
 
     def _group(self, jobs: list[_Job]) -> None:
