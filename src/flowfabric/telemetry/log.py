@@ -13,8 +13,9 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable, Mapping, MutableMapping
-from contextlib import suppress
+import threading
+from collections.abc import Callable, Generator, Mapping, MutableMapping
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final, Literal
 
@@ -36,6 +37,7 @@ TRACEBACK: Final = "traceback"
 """The field of a line that holds the traceback of an exception which was caught elsewhere."""
 _TALKATIVE: Final = ("asyncio", "uvicorn", "aiohttp")
 """Libraries of ours whose ordinary lines say nothing that we do not say ourselves."""
+_OF_THREAD: Final = threading.local()
 
 
 def configure(level: Level = "info", style: Format = "auto", *, first: Processor | None = None) -> None:
@@ -125,7 +127,29 @@ class _Logger:
             found = getattr(structlog.get_logger(origin=self._name, **self._values), method)
         else:
             found = getattr(_standard(self._name).bind(**self._values), method)
-        return partial(_write_line, self._name, found) if self._is_ours and callable(found) else found
+        if not (self._is_ours and callable(found)):
+            return found
+        write = partial(_write_line, self._name, found)
+        return partial(_write_later, write, method) if hasattr(_OF_THREAD, "writer") else write
+
+
+@contextmanager
+def without_waiting() -> Generator[None]:
+    """Have another thread write our lines of this one: a full pipe or a paused terminal blocks its writer."""
+    from concurrent.futures import ThreadPoolExecutor
+
+    with ThreadPoolExecutor(1, "flowfabric-log") as _OF_THREAD.writer:
+        try:
+            yield
+        finally:
+            del _OF_THREAD.writer
+
+
+def _write_later(write: Callable[..., Any], method: str, /, *arguments: Any, **values: Any) -> None:
+    if values.get("exc_info", method == "exception") is True:
+        values["exc_info"] = sys.exc_info()
+    with suppress(RuntimeError):  # the interpreter is ending, or has no thread left
+        _OF_THREAD.writer.submit(write, *arguments, **values)
 
 
 def _write_line(name: str, method: Callable[..., Any], /, *arguments: Any, **values: Any) -> Any:

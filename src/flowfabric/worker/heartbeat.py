@@ -235,7 +235,8 @@ class LeaseKeeper:
 
     def _run(self) -> None:
         try:
-            asyncio.run(self._keep())
+            with log.without_waiting():
+                asyncio.run(self._keep())
         except Exception:  # the thread's last words; leases then run out, which is safe
             _LOG.exception("lease_renewal_ended")
 
