@@ -83,6 +83,12 @@ async def test_a_refused_tunnel_has_changed_nothing(proxy, monkeypatch) -> None:
     assert type(caught.value) is Unavailable and "wrong" not in str(caught.value)
 
 
+async def test_a_missing_login_is_named(proxy, monkeypatch) -> None:
+    monkeypatch.setenv("FLOWFABRIC_PROXY", proxy.address)
+    with pytest.raises(Misuse, match="wants another login"):
+        await call(f"http://{NAME}")
+
+
 async def test_this_machine_is_reached_directly(proxy, served) -> None:
     await call(served.url)
     assert not proxy.heads

@@ -449,6 +449,8 @@ class HttpStores:
                 size_bytes=answer.request_bytes,
                 url=base,
             )
+        if status == 407:
+            return Misuse(f"the proxy before {base} wants another login", url=base, http_status=status)
         message = f"{base} answered {what} with status {status}, and not as a FlowFabric server: is it one?"
         # Also 503: some proxies say so when the server has taken a request, and then broke off or was slow.
         if status >= 500 and is_change:
