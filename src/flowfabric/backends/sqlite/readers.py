@@ -79,14 +79,23 @@ class Readers:
                 raise Unavailable(CLOSED)
             if self._queue.qsize() >= QUEUE_MAX:
                 raise Unavailable("too many reads are waiting for the store: try again shortly")
+            if len(self._threads) < min(self._busy + 1, THREADS_MAX):
+                self._add_thread()
             self._queue.put(job)
             self._busy += 1
-            if self._busy > len(self._threads) and len(self._threads) < THREADS_MAX:
-                name = f"flowfabric-reader-{len(self._threads)}"
-                thread = threading.Thread(target=self._serve, name=name, daemon=True)
-                self._threads.append(thread)
-                thread.start()
         return await job.future
+
+    def _add_thread(self) -> None:
+        thread = threading.Thread(
+            target=self._serve, name=f"flowfabric-reader-{len(self._threads)}", daemon=True
+        )
+        try:
+            thread.start()
+        except RuntimeError as error:
+            if not self._threads:
+                raise Unavailable(f"the store has no thread to read with: {error}") from error
+        else:
+            self._threads.append(thread)
 
     async def close(self) -> None:
         """Finish what is queued, then let go of the connections."""
