@@ -347,7 +347,7 @@ async def _call(app: App, ctx: Context, hop: Hop) -> list[str]:
 
 
 def _sagas(outcome: Any, history: History) -> Iterator[tuple[Any, set[str]]]:
-    """Yield each saga with the ids below it, except after two successes, a rollback or a cut-off undoing."""
+    """Yield each saga with the ids below it, except after the rerun of a success, a rollback or a cut-off undoing."""
     cancelled = {each.execution_id for each in history.requested("execution.cancel")}
     for note in history.notes["submitted"]:
         if note.act != "submit_saga" or note.run not in outcome.runs or outcome.may_be_forgotten(note.run):
@@ -365,7 +365,10 @@ def _sagas(outcome: Any, history: History) -> Iterator[tuple[Any, set[str]]]:
             for each in undoings
         )
         is_repeated = any(
-            each.state.value == "ended_success" for run in below.values() for each in run.attempts[:-1]
+            each.state.value == "ended_success"
+            for run in below.values()
+            # A rerun may be cancelled before its first attempt.
+            for each in (run.attempts if run is top and run.state != "completed" else run.attempts[:-1])
         )
         versions = [each.version for each in history.notes["saga"] if each.run in below]
         if not is_cut and not is_repeated and versions == sorted(versions):
