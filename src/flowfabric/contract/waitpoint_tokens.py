@@ -24,7 +24,7 @@ from typing import Final
 import msgspec
 
 from flowfabric.contract.errors import InvalidToken, Misuse, SecretNotSet
-from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.ids import ExecutionId, execution_partition
 from flowfabric.contract.suspension import WaitpointInfo
 
 VARIABLE: Final = "FF_WAITPOINT_HMAC_SECRET"
@@ -121,7 +121,7 @@ def open_code(secrets: Secrets, code: str, now_ms: int) -> TokenTarget:
 
 def _place(execution_id: str, namespace: str, waitpoint: WaitpointInfo) -> bytes:
     return _PLACE.pack(
-        int(execution_id[4 : execution_id.index("}")]),
+        execution_partition(execution_id),
         bytes.fromhex(execution_id[-36:].replace("-", "")),
         bytes.fromhex(waitpoint.waitpoint_id),
         waitpoint.created_at_ms,

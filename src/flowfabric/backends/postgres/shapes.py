@@ -26,7 +26,7 @@ from flowfabric.contract.execution import (
     ExecutionDuplicate,
 )
 from flowfabric.contract.fairness import step_ms
-from flowfabric.contract.ids import ExecutionId, PartitionCounts
+from flowfabric.contract.ids import ExecutionId, PartitionCounts, execution_partition
 from flowfabric.contract.policies import ExponentialBackoff, FixedBackoff, KindDefaults
 from flowfabric.contract.states import PublicState
 
@@ -188,7 +188,7 @@ def prepare(
     payload = command.input
     values = (
         text[-36:],
-        int(text[4:-38]),
+        execution_partition(text),
         _ENCODE(shape_of(definition, published.stamp if published is not None else None)).decode(),
         priority,
         definition.digest,

@@ -19,6 +19,7 @@ from flowfabric.backends.wakeups import Wakeups
 from flowfabric.contract import limits
 from flowfabric.contract.change import Change, ChangePage, ChangeRead, decode_change
 from flowfabric.contract.execution import ExecutionInfo
+from flowfabric.contract.ids import execution_partition
 from flowfabric.rules import execution as rules
 
 _SQL: Final = assets.load_statements("flowfabric.backends.sqlite", "sql/change.sql")
@@ -85,7 +86,7 @@ def note(transaction: Transaction, execution_id: str, changes: Iterable[str]) ->
     """Write changes of an execution, as `changes_of` says them, if anybody reads them."""
     if not is_read(transaction):
         return
-    partition = int(execution_id[4 : execution_id.index("}")])
+    partition = execution_partition(execution_id)
     for said in changes:
         place = (transaction.next_event_id(), transaction.now_ms)
         transaction.execute(_SQL["insert"], (*place, rows.pack_uuid(execution_id), partition, said))

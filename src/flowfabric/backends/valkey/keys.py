@@ -13,7 +13,7 @@ import secrets
 from typing import Final
 
 from flowfabric.backends.valkey.wire.protocol import slot_of
-from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.ids import ExecutionId, execution_partition
 
 GLOBAL: Final = "{w}:"
 GLOBAL_SLOT: Final = slot_of(b"{w}")
@@ -116,7 +116,7 @@ class Partitions:
 
     def of(self, execution_id: ExecutionId | str) -> Partition:
         """Return the partition of a well-formed execution id; one that the store does not have is made up."""
-        number = int(execution_id[4 : execution_id.index("}")])
+        number = execution_partition(execution_id)
         return self.all[number] if number < len(self.all) else Partition(number)
 
 

@@ -274,7 +274,6 @@ _FORM_HEADERS: Final = {
 _TAGS: Final = msgspec.json.Decoder(dict[str, str])
 _REPLAYS: Final = msgspec.msgpack.Decoder(tuple[PackedReplay, ...])
 _DECODERS: Final[dict[type[Any], msgspec.msgpack.Decoder[Any]]] = {}
-_HEADERS: Final[dict[type[Any], bytes]] = {}
 
 
 def unpack(data: bytes, record: type[T]) -> T:
@@ -282,8 +281,7 @@ def unpack(data: bytes, record: type[T]) -> T:
     decoder = _DECODERS.get(record)
     if decoder is None:
         decoder = _DECODERS[record] = msgspec.msgpack.Decoder(record)
-        _HEADERS[record] = _header(len(record.__struct_fields__))
-    header = _HEADERS[record]
+    header = _header_of(record)
     if record is MutableFields:
         header = _FORM_HEADERS.get(data[:1], header)
     try:
@@ -293,13 +291,13 @@ def unpack(data: bytes, record: type[T]) -> T:
 
 
 @cache
-def _header_bytes(record: type[msgspec.Struct]) -> int:
-    return len(_header(len(record.__struct_fields__)))
+def _header_of(record: type[msgspec.Struct]) -> bytes:
+    return _header(len(record.__struct_fields__))
 
 
 def pack(record: msgspec.Struct) -> bytes:
     """Encode a record as functions read it (a `MutableFields` always with all fields)."""
-    return msgspec.msgpack.encode(record)[_header_bytes(type(record)) :]
+    return msgspec.msgpack.encode(record)[len(_header_of(type(record))) :]
 
 
 def static_of(definition: ExecutionDefinition, rid: str, nonce: str | None, media: str, size: int) -> Static:
