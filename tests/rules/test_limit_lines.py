@@ -78,10 +78,9 @@ class Town:
             self.calls.append(calls)
         return answer
 
-    def claim(self, run: Run) -> None:
-        """Lease a run, and have it wait in line where its limits have no room."""
-        run.epoch += 1
-        ask = Admit(
+    def request(self, run: Run) -> Admit:
+        """Return the admission of a run's latest lease."""
+        return Admit(
             execution_id=run.id,
             lease_epoch=run.epoch,
             kind="k",
@@ -96,6 +95,11 @@ class Town:
             quota=None,
             estimate={},
         )
+
+    def claim(self, run: Run) -> None:
+        """Lease a run, and have it wait in line where its limits have no room."""
+        run.epoch += 1
+        ask = self.request(run)
         denial = self.decide(lambda book: admission.admit(book, ask))
         run.state = "running" if denial is None else "delayed"
         if denial is not None:
