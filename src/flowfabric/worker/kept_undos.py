@@ -115,6 +115,18 @@ def is_same(one: Payload, other: Payload) -> bool:
     return msgspec.json.encode(first) == msgspec.json.encode(second)
 
 
+def can_replace(stored: Undo, replayed: Undo) -> bool:
+    """Say whether a stored registration has the values of a replayed one, and their types: `Any` restores none."""
+    try:
+        then, now = (
+            repr(inspect.signature(each.function).bind(*each.args, **each.kwargs))
+            for each in (stored, replayed)
+        )
+    except Exception:  # `repr` is the user's own code
+        return False
+    return then == now and is_same(keep(stored), keep(replayed))
+
+
 def has_drifted(stored: Undo, replayed: Undo) -> bool:
     """Say whether a replay has registered the same call with other values, such as a new random key."""
     then, now = stored.registered or {}, replayed.registered or {}
