@@ -1,0 +1,105 @@
+"""A rerun of a run that has succeeded undoes only its own work, also if it keeps the steps before one."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from flowfabric import App, Context, PermanentError
+from flowfabric.contract.states import PublicState
+from flowfabric.testing import Lab
+from flowfabric.worker.members import read_members
+
+app = App("success")
+booked: list[str] = []
+released: list[str] = []
+WAYS = ["after", "before", "lambda", "inside", "late", "call", "call with function", "other name"]
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    booked.clear()
+    released.clear()
+    return app
+
+
+async def book(key: str) -> str:
+    booked.append(key)
+    return key
+
+
+async def release(key: str) -> None:
+    released.append(key)
+
+
+async def book_inside(ctx: Context, name: str, key: str) -> None:
+    await ctx.undo(name, release, await book(key))
+
+
+@app.task(keep="1m")
+async def reserve(ctx: Context, key: str) -> None:
+    await ctx.undo("book", release, await ctx.step("book", book, key))
+
+
+@app.task
+async def travel(ctx: Context, way: str) -> None:
+    keys: dict[str, str] = {}
+    for name in ("flight", "hotel"):
+        key = keys[name] = await ctx.step_key(name)
+        if way in ("before", "call with function"):
+            await ctx.undo(name, release, key)
+        elif way == "lambda":
+            await ctx.undo(name, lambda key=key: released.append(key))
+        if way.startswith("call"):
+            await ctx.call(reserve.using(name=name), key)
+        else:
+            await ctx.step(name, *((book_inside, ctx, name) if way == "inside" else (book,)), key)
+        if way in ("after", "other name"):
+            await ctx.undo(name if way == "after" else f"release {name}", release, key)
+    for name, key in keys.items() if way == "late" else ():
+        await ctx.undo(name, release, key)
+    if not (await ctx.wait_for_signal("mail", about="the tickets")).approved:
+        raise PermanentError("the mail has bounced")
+
+
+async def finish(ff: Lab, run: Any, how: str) -> None:
+    await ff.advance(seconds=1)
+    await (run.cancel() if how == "cancel" else getattr(run, how)("mail", by="anna"))
+    await ff.advance(minutes=1)
+
+
+@pytest.mark.parametrize(("from_step", "again"), [("", 2), ("hotel", 1), ("mail", 0)])
+@pytest.mark.parametrize("way", WAYS)
+async def test_the_success_stays(ff: Lab, way: str, from_step: str, again: int) -> None:
+    run = await ff.client.submit(travel, way)
+    await finish(ff, run, "approve")
+    await run.rerun(from_step=from_step)
+    await finish(ff, run, "cancel")
+    assert (released[::-1], len(released)) == (booked[2:], again)
+    if way != "other name":  # a rerun repeats only the named steps
+        await run.rerun()
+        await finish(ff, run, "reject")
+        assert (sorted(released), len(released)) == (sorted(booked[2:]), 2 * again)
+    undoing = (await run.describe()).undoing
+    assert undoing is None or undoing.public_state is PublicState.COMPLETED
+
+
+@app.task
+async def agency(ctx: Context, way: str) -> None:
+    await ctx.call(travel, way)
+    await ctx.wait_for_signal("confirmed")
+
+
+@pytest.mark.parametrize("from_step", ["hotel", "mail"])
+@pytest.mark.parametrize("way", WAYS)
+async def test_a_caller_undoes_all_of_the_second_success(ff: Lab, way: str, from_step: str) -> None:
+    caller = await ff.submit(agency, way)
+    run = ff.client.run((await read_members(ff.backend, caller.id))[0].execution.execution_id)
+    await finish(ff, run, "approve")
+    await run.rerun(from_step=from_step)
+    await finish(ff, run, "approve")
+    await ff.advance(hours=1)
+    await finish(ff, caller, "cancel")
+    assert {booked[0], booked[-1]} <= set(released)
+    assert len(released) == len(set(released))
