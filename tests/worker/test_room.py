@@ -231,3 +231,53 @@ async def test_a_finished_call_needs_no_reservation(ff, how) -> None:
     run = await begin(ff, calls_in_a_block, 15, how)
     await ff.advance(seconds=30)
     assert (await run.state, paid) == ("completed", ["draft"])
+
+
+@app.task(budget="tokens")
+async def reserves_inside(ctx: Context, names: str) -> None:
+    async def draft(name: str) -> None:
+        async with ctx.reserve(tokens=10):
+            await buy(ctx, name)
+
+    await ctx.step("first", draft, "first")
+    await asyncio.gather(*(ctx.step(name, draft, name) for name in names))
+    await ctx.sleep("a new start", "1m")
+    await draft("last")
+
+
+@pytest.mark.parametrize("names", ["a", "abc"])
+@pytest.mark.parametrize("on_hard_limit", ["wait", "ask"])
+async def test_reservations_inside_of_steps(ff, names: str, on_hard_limit: str) -> None:
+    await ff.client.budgets.set("tokens", {"tokens": 15}, on_hard_limit=on_hard_limit)
+    run = await ff.submit(reserves_inside, names)
+    assert paid == ["first"]
+    await ff.client.budgets.set("tokens", {"tokens": 100})
+    if on_hard_limit == "ask":
+        await run.approve()
+    await ff.advance(hours=1)
+    await run.result()
+    assert paid == ["first", *names, "last"]
+
+
+@app.task(budget="tokens")
+async def asks_together(ctx: Context, places: str, is_caught: bool) -> None:
+    async def draft() -> None:
+        async with ctx.reserve(tokens=10):
+            await buy(ctx, "draft")
+
+    branches = (ctx.step(f"draft {at}", draft) if each == "i" else draft() for at, each in enumerate(places))
+    await asyncio.gather(*branches, return_exceptions=is_caught)
+
+
+@pytest.mark.parametrize("places", ["iii", "ooo", "io", "oi", "ioi"])
+@pytest.mark.parametrize("answer", ["approve", "reject", "caught"])
+async def test_one_answer_serves_all_branches(ff, places: str, answer: str) -> None:
+    """Each branch reserves inside (i) or outside (o) of a step."""
+    await ff.client.budgets.set("tokens", {"tokens": 5}, on_hard_limit="ask")
+    run = await ff.submit(asks_together, places, answer == "caught")
+    if answer == "approve":
+        await ff.client.budgets.set("tokens", {"tokens": 100})
+    await (run.approve() if answer == "approve" else run.reject())
+    await ff.advance(seconds=1)
+    assert await run.state == ("failed" if answer == "reject" else "completed")
+    assert len(paid) == len(places) * (answer == "approve")
