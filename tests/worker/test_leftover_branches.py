@@ -1,0 +1,156 @@
+"""Code that outlasts its attempt begins no step and does not wait for ever."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from flowfabric import App, Context, PermanentError, SyncContext
+from flowfabric.contract.execution import ResultFailed
+from flowfabric.contract.lane import LaneSetState
+from flowfabric.contract.lease import LeaseRevoke
+from flowfabric.contract.states import LaneState
+from flowfabric.testing import Lab
+from flowfabric.worker import Worker
+from tests.worker.rig import Rig, until
+
+app = App("leftovers")
+happened: list[str] = []
+branches: list[asyncio.Task[Any]] = []
+
+
+@pytest.fixture(autouse=True)
+def flowfabric_app() -> App:
+    happened.clear()
+    branches.clear()
+    return app
+
+
+async def note(text: str, seconds: float = 0) -> None:
+    await asyncio.sleep(seconds)  # sleeps: by virtual time
+    happened.append(text)
+
+
+@app.task
+async def called() -> None:
+    happened.append("late")
+
+
+@app.task(timeout="5s", retries=0)
+async def leaves(ctx: Context, end: str, action: str) -> None:
+    has_ended = asyncio.Event()
+
+    async def branch() -> None:
+        await has_ended.wait()
+        await {
+            "step": lambda: ctx.step("late", note, "late"),
+            "call": lambda: ctx.call(called),
+            "submit": lambda: ctx.submit(called),
+            "wait": lambda: ctx.wait_for_signal("late"),
+            "sleep": lambda: ctx.sleep("late", "1h"),
+        }[action]()
+
+    branches.append(asyncio.create_task(branch()))
+    # This step keeps the lease after the task's end.
+    branches.append(asyncio.ensure_future(ctx.step("slow", note, "slow", 3)))
+    try:
+        await note("ends", 1 if end in ("returns", "fails") else 100)
+        if end == "fails":
+            raise PermanentError("sold out")
+    except asyncio.CancelledError:
+        has_ended.set()
+        await note("cleans up", 0.5)
+        raise
+    finally:
+        has_ended.set()
+
+
+@pytest.mark.parametrize("action", ["step", "call", "submit", "wait", "sleep"])
+@pytest.mark.parametrize("end", ["returns", "fails", "times out", "is cancelled"])
+async def test_a_branch_begins_nothing(ff: Lab, end: str, action: str) -> None:
+    run = await ff.client.submit(leaves, end, action)
+    await ff.advance(seconds=1)
+    if end == "is cancelled":
+        await run.cancel()
+    await ff.advance(minutes=1)
+    assert all(each.done() for each in branches)
+    await asyncio.gather(*branches, return_exceptions=True)
+    assert "late" not in happened
+
+
+@pytest.mark.parametrize("waits_first", [True, False])
+async def test_a_plain_function_leaves_its_wait(rig: Rig, waits_first: bool) -> None:
+    """A step in another thread keeps the run from being suspended, until the attempt times out."""
+    own, has_begun, has_ended = App("plain"), threading.Event(), threading.Event()
+
+    def beside(ctx: SyncContext) -> None:
+        with suppress(BaseException):
+            ctx.step("slow", lambda: has_begun.set() or has_ended.wait())
+
+    @own.task(timeout="300ms", retries=0)
+    def waits(ctx: SyncContext) -> None:
+        threading.Thread(target=beside, args=(ctx,), daemon=True).start()
+        try:
+            (has_begun if waits_first else has_ended).wait(5)
+            ctx.wait_for_signal("review")
+        finally:
+            happened.append("left")
+
+    async with Worker(rig.stores, own):
+        assert isinstance(await rig.run(waits), ResultFailed)
+        has_ended.set()
+        await until(lambda: happened == ["left"])
+
+
+@app.task(timeout="5s", retries=1, backoff="1h")
+async def books(ctx: Context) -> None:
+    await ctx.undo("book", note, "released")
+    await ctx.step("book", note, "booked", 100)
+
+
+@pytest.mark.parametrize("end", ["timeout", "revocation"])
+async def test_an_undoing_gives_the_former_holder_time(ff: Lab, end: str) -> None:
+    """The run is cancelled without a lease, and its last worker may not know yet that it has lost one."""
+    run = await ff.client.submit(books)
+    await ff.advance(seconds=6 if end == "timeout" else 1)
+    await ff.backend.lane.set_state(LaneSetState(lane="default", state=LaneState.PAUSED))
+    if end == "revocation":
+        await ff.backend.lease.revoke(LeaseRevoke(execution_id=run.id))
+    await run.cancel()
+    await ff.backend.lane.set_state(LaneSetState(lane="default", state=LaneState.ACTIVE))
+    await ff.advance(seconds=20)
+    assert happened == []
+    await ff.advance(minutes=1)
+    assert happened == ["released"]
+
+
+@app.task
+async def impatient(ctx: Context, goes_on_with: str) -> list[str]:
+    seen: list[str] = []
+
+    async def branch() -> None:
+        await ctx.step("second", note, "second", 2)
+        seen.append("second")
+        if ctx.is_resumed:
+            await (ctx.step("new", note, "new") if goes_on_with == "step" else asyncio.Event().wait())
+
+    task = asyncio.create_task(branch())
+    await ctx.step("first", note, "first", 1)
+    if ctx.is_resumed:  # as by a time limit that is not stored
+        task.cancel()
+    await asyncio.wait([task])
+    await ctx.wait_for_signal("review")
+    return [*seen, "cancelled" if task.cancelled() else "finished"]
+
+
+@pytest.mark.parametrize("goes_on_with", ["step", "event"])
+async def test_a_cancel_at_a_replay_follows_the_stored_result(ff: Lab, goes_on_with: str) -> None:
+    run = await ff.submit(impatient, goes_on_with)
+    await ff.advance(seconds=5)
+    await run.signal("review")
+    assert await run.result() == ["second", "cancelled"]
+    assert happened == ["first", "second"]
