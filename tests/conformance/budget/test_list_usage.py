@@ -63,3 +63,16 @@ async def test_a_bounded_ledger(world: World, monkeypatch: pytest.MonkeyPatch) -
     reply = await world.budget.report_usage(budget_id="b", usage={"tokens": 1}, report_id="2")
     assert reply.repeated
     await world.refused(BudgetNotFound, world.budget.list_usage(budget_id="c"))
+
+
+async def test_a_lease_spends_in_two_periods(world: World) -> None:
+    await world.budget.create(budget_id="b", hard={"tokens": 100})
+    lease = await world.leased(policy=spending(10))
+    await world.budget.spend(lease, usage={"tokens": 3})
+    await world.advance(1)
+    await world.budget.reset(budget_id="b")
+    await world.budget.spend(lease, usage={"tokens": 4})
+    await world.execution.complete(lease)
+    assert [each.used for each in (await world.budget.list_usage(budget_id="b", by="kind")).spent] == [
+        {"tokens": 4}
+    ]

@@ -287,3 +287,10 @@ async def test_the_rerun_of_another_caller_is_no_repetition(world: World, first:
     assert await world.unchanged(rerun(from_step=first)) == done
     for other in sorted({"", "a", "b"} - {first}):
         await world.refused(ExecutionNotEligible, rerun(from_step=other), replay_count=1)
+
+
+async def test_a_fixed_deadline_that_is_still_ahead_stays(world: World) -> None:
+    run = (await world.completed(deadline_at_ms=world.now_ms + 5_000)).execution_id
+    await world.execution.replay(run)
+    await world.advance(5_000)
+    assert await world.state(run) == "expired"

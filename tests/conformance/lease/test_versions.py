@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -14,8 +14,10 @@ from flowfabric.contract import limits
 from flowfabric.contract.errors import OutcomeUnknown, ResourceExhausted, RouteLimitExceeded, Unavailable
 from flowfabric.contract.lease import CALLER_GONE
 from flowfabric.contract.limit import KindQuota
+from flowfabric.contract.relations import UNDOES_TAG
 from flowfabric.contract.versions import OTHER_CODE, OTHER_INPUT
 from flowfabric.rules.version import RECOVERY_MS
+from tests.conformance.flow.building import member
 from tests.conformance.versioned import (
     LIVENESS_MS,
     begun,
@@ -337,3 +339,57 @@ async def test_claims_share_a_reading_of_the_fleet(local: World, monkeypatch: py
     monkeypatch.setattr(versions, "_read_retired", read := AsyncMock(side_effect=versions._read_retired))
     await asyncio.gather(*(local.claim(worker_instance=f"w{number}:v-1") for number in range(20)))
     assert read.call_count == 1
+
+
+async def test_a_fresh_reading_gives_no_run_to_the_wrong_version(
+    local: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Claims skip their checks for new runs. An undoing is new, and belongs to the version of its run."""
+    monkeypatch.setattr(versions, "FRESH_S", 60.0)
+    await start(local, "1", "2")
+    await local.create()
+    (lease,) = await claim(local, "1")
+    await local.flow.call(
+        lease, name="undo", members=(member("u", tags={UNDOES_TAG: lease.execution_id}),), undoes=True
+    )
+    await local.execution.fail(lease, failure_class="permanent", category="c", message="m")
+    await local.advance(0)
+    assert [len(await claim(local, version)) for version in "21"] == [0, 1]
+
+
+async def test_a_fresh_reading_gives_no_new_run_to_a_retired_version(
+    local: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(versions, "FRESH_S", 60.0)
+    await start(local, "1", "2")
+    await local.worker.retire_version(version="1")
+    run = await local.create()
+    assert [await claimed(local, version) for version in "12"] == [[], [run]]
+
+
+async def test_a_stale_reading_does_not_move_a_run_back(
+    local: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A new version gives the tracks other numbers. Two claims would move the run back and forth."""
+    monkeypatch.setattr(versions, "FRESH_S", 60.0)
+    await start(local, "2", "3")
+    run = await begun(local, "2")
+    assert await claimed(local, "3") == []
+    await start(local, "1")
+    for version in "13":
+        assert await claimed(local, version) == []
+    settled = await local.history(run)
+    for version in "13":
+        assert await claimed(local, version) == []
+    assert await local.history(run) == settled
+
+
+async def test_a_stranded_lease_makes_no_claim_spin(local: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A repeated claim gets the same lease for as long as the store does not take it back."""
+    await start(local, "1", "2")
+    await begun(local, "1")
+    monkeypatch.setattr(versions.Versions, "_move", AsyncMock(return_value=None))
+    monkeypatch.setattr(versions, "PASSES_MAX", 4)
+    monkeypatch.setattr(versions, "asyncio", spied := Mock(wraps=asyncio, sleep=AsyncMock()))
+    assert await claimed(local, "2", claim_id="00000000-0000-4000-8000-000000000001") == []
+    assert spied.sleep.call_count == 2

@@ -334,3 +334,14 @@ async def test_too_many(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     await schedule(world, "c", namespace="elsewhere")
     await world.schedule.delete(name="a")
     await schedule(world, "c")
+
+
+async def test_a_new_timetable_has_no_instants_before_it(world: World) -> None:
+    await world.advance(HOUR_MS - world.now_ms % HOUR_MS + 1)
+    await schedule(world, catch_up=CatchUp.ALL)
+    await world.advance(30 * MINUTE_MS)
+    await schedule(world, catch_up=CatchUp.ALL, expression="* * * * *")
+    await world.advance(0)
+    assert await runs(world) == []
+    await world.advance(MINUTE_MS)
+    assert len(await runs(world)) == 1

@@ -147,3 +147,12 @@ async def test_racing_calls_expire_each_lease_once(world: World) -> None:
     await world.claim("w", max_tasks=4)
     replies = await world.race(*(world.worker.mark_dead(worker_instance="w-1") for _ in range(4)))
     assert sum(reply.leases_expired for reply in replies) == 4
+
+
+@pytest.mark.parametrize("ends_leases", [True, False])
+async def test_only_its_ended_leases_free_their_slots(world: World, ends_leases: bool) -> None:
+    await world.quota.create(quota_id="q", max_running=2)
+    for name in "ab":
+        await world.leased(name, policy=policy(quota_ids=("q",)))
+    await world.worker.mark_dead(worker_instance="a-1", ends_leases=ends_leases)
+    assert (await world.quota.describe(quota_id="q")).running == 2 - ends_leases
