@@ -38,7 +38,7 @@ from flowfabric.contract.versions import VersionRetire
 from flowfabric.payloads.settings import with_codec
 from flowfabric.worker.history import read_history
 from flowfabric.worker.members import read_members
-from tests.simulator import chats, lurking, relays, reviewing, sagas, scripted, tasks
+from tests.simulator import chats, lurking, relays, reviewing, sagas, scripted, successes, tasks
 from tests.simulator.cluster import Cluster
 from tests.simulator.history import History
 from tests.simulator.loop import Loop, Process, now, pause
@@ -216,6 +216,8 @@ class Clients:
             await asyncio.gather(
                 sagas.operate(*found, event["moves"]), chats.send(found[1], event.get("mail", []))
             )
+            if "again" in event:
+                await successes.operate(found[1], *event["again"])
 
     async def _submit_script(self, event: dict[str, Any]) -> None:
         client = self.of["default"]

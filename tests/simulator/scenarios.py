@@ -11,7 +11,7 @@ import json
 import random
 from collections.abc import Iterable
 
-from tests.simulator import chats, meetings, sagas
+from tests.simulator import chats, meetings, sagas, successes
 from tests.simulator.bounds import SMALL
 from tests.simulator.clients import ON_NAMESPACES, ON_RUNS
 from tests.simulator.cooperating import COOPERATING
@@ -145,6 +145,7 @@ def _draw(seed: str) -> list[Event]:
         *_scripts(seed),
         *_relays(seed, events),
         *_sagas(seed),
+        *successes.draw(seed),
         *_on_call(seed),
         *_ambush(seed),
         *_stutter(seed),

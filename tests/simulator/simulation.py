@@ -44,6 +44,7 @@ from tests.simulator import (
     scripted,
     stepwise,
     store_checks,
+    successes,
     task_checks,
 )
 from tests.simulator.clients import Clients
@@ -282,6 +283,7 @@ class Simulation:
             script_checks,
             sagas,
             stepwise,
+            successes,
         ):
             for check in module.CHECKS:
                 check(outcome, self.history)

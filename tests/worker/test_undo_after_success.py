@@ -103,3 +103,39 @@ async def test_a_caller_undoes_all_of_the_second_success(ff: Lab, way: str, from
     await finish(ff, caller, "cancel")
     assert {booked[0], booked[-1]} <= set(released)
     assert len(released) == len(set(released))
+
+
+@app.task
+async def second_try(ctx: Context) -> None:
+    async def book_later() -> str:
+        if not booked:
+            raise ConnectionError(await book("in vain"))
+        return await book(str(len(booked)))
+
+    await ctx.undo("hotel", release, await ctx.using(retries=1, backoff="10ms").step("hotel", book_later))
+    await ctx.wait_for_signal("mail", about="the tickets")
+
+
+async def test_a_rerun_from_a_later_try(ff: Lab) -> None:
+    run = await ff.client.submit(second_try)
+    await finish(ff, run, "approve")
+    await run.rerun(from_step="hotel: try 2")
+    await finish(ff, run, "cancel")
+    assert released == ["2"]
+
+
+@app.task
+async def registers_late(ctx: Context) -> None:
+    async def package() -> None:
+        key = await ctx.step("hotel", book, str(len(booked)))
+        if key != "0":
+            raise PermanentError("it does not come to its registration")
+        await ctx.undo("hotel", release, key)
+
+    await ctx.step("package", package)
+
+
+async def test_an_inner_registration_is_not_for_the_repeated_step(ff: Lab) -> None:
+    await ff.client.run((await ff.submit(registers_late)).id).rerun(from_step="package")
+    await ff.advance(minutes=1)
+    assert (booked, released) == (["0", "1"], [])
