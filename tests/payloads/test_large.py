@@ -6,7 +6,9 @@ import asyncio
 import random
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
+import msgspec
 import pytest
 
 import flowfabric
@@ -15,8 +17,9 @@ from flowfabric.contract.errors import Corrupt, IdempotencyConflict, OutcomeUnkn
 from flowfabric.contract.execution import ExecutionReadContext, ExecutionReadResult, ResultCompleted
 from flowfabric.contract.flow import FlowCall, FlowMember
 from flowfabric.contract.lease import LeaseClaim
-from flowfabric.contract.payloads import Payload
+from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.step import StepList
+from flowfabric.payloads.large import LargeValues
 from tests.payloads.conftest import S3, at_s3, working
 
 SIZE = 300_000
@@ -279,3 +282,12 @@ async def test_a_bucket_that_is_away_is_named_and_waited_for(
             assert await run.result(timeout="60s") == noise(10, SIZE)
     finally:
         server.stop()
+
+
+async def test_equal_values_have_equal_references() -> None:
+    """Calls compare their inputs as bytes. A content type that a task's process has sent is another object."""
+    large, run = LargeValues(AsyncMock()), "{fp:1}:00000000-0000-4000-8000-000000000001"
+    own, sent = [
+        await large.keep(b"1", each, run) for each in (JSON_CONTENT_TYPE, JSON_CONTENT_TYPE.encode().decode())
+    ]
+    assert msgspec.json.encode(own) == msgspec.json.encode(sent)

@@ -6,10 +6,12 @@ from functools import partial
 from itertools import pairwise
 
 import pytest
+from msgspec.structs import replace
 
 from flowfabric.contract import limits
 from flowfabric.contract.documents import DocumentKind
 from flowfabric.contract.limit import Limit, Waiter, need_of
+from flowfabric.contract.states import DELAYED, BlockingReason
 from flowfabric.rules import admission, limit as rules, limit_lines
 from flowfabric.rules.admission import Release
 from tests.rules.test_limit_lines import Run, Town
@@ -107,3 +109,14 @@ def test_a_run_that_a_budget_has_called_passes_its_gate(town: Town) -> None:
     standing = town.decide(lambda book: book.standing(need.standing))
     assert standing.reserved == estimate
     assert rules.room(budget, standing, town.now_ms).for_how_many(estimate) == 1
+
+
+def test_a_late_call_does_not_cut_another_delay_short(town: Town) -> None:
+    """The run has left its line, and now waits for a retry."""
+    state = DELAYED[BlockingReason.WAITING_FOR_DELAY, town.book.record.state.attempt_state]
+    delayed = replace(town.book, record=replace(town.book.record, state=state, not_before_ms=town.now_ms + 9))
+    calls = (limit_lines.Call(Waiter(Run(1, []).id, town.now_ms + each)) for each in (8, 9))
+    assert [limit_lines.wake(delayed, call, town.now_ms).record is not None for call in calls] == [
+        False,
+        True,
+    ]

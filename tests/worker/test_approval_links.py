@@ -121,3 +121,19 @@ def test_people_and_how_to_tell_them_go_together() -> None:
     for people, tell in ((("anna",), None), ((), print), ("anna", print)):
         with pytest.raises(Misuse, match="list of names"):
             distinct(1, people=people, tell=tell)
+
+
+@app.task
+async def asks_beside_a_wait(ctx: Context) -> None:
+    signers = distinct(1, people=("anna",), tell=lambda person, _: done.update([person]))
+    await asyncio.gather(
+        ctx.wait_for_signal("review", about=b"\xff", signers=signers), ctx.wait_for_signal("other")
+    )
+
+
+async def test_a_start_during_the_wait_sends_no_link_again(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FF_PUBLIC_URL", "https://ff.example.org")
+    async with Worker(rig.stores, app):
+        assert await rig.answer(run := await rig.submit(asks_beside_a_wait), "other")
+        await rig.until_state(run, PublicState.SUSPENDED)
+    assert done == {"anna": 1}

@@ -281,3 +281,15 @@ async def test_one_answer_serves_all_branches(ff, places: str, answer: str) -> N
     await ff.advance(seconds=1)
     assert await run.state == ("failed" if answer == "reject" else "completed")
     assert len(paid) == len(places) * (answer == "approve")
+
+
+@app.task(budget="tokens")
+async def reports_on(ctx: Context) -> None:
+    for name in "abcde":
+        await buy(ctx, name)
+
+
+async def test_reports_outside_of_steps_stop_after_the_limit(ff) -> None:
+    await ff.client.budgets.set("tokens", {"tokens": 15}, on_hard_limit="fail")
+    assert await (await ff.submit(reports_on)).state == "failed"
+    assert paid == ["a", "b", "c"]

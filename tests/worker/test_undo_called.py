@@ -537,3 +537,32 @@ async def test_a_cancel_between_the_work_and_its_registration(ff: Lab, way: str,
     await ff.submit(doomed, way=way)
     await ff.advance(hours=1)
     assert cancelled and undone() == ["release ride", "release visa"]
+
+
+async def release_slowly(what: str, seconds: int) -> None:
+    await asyncio.sleep(seconds)  # sleeps: by virtual time
+    await release(what)
+
+
+@app.task
+async def leg(ctx: Context, number: int) -> int:
+    await ctx.undo("leg", release_slowly, await ctx.step("leg", book, str(number)), number)
+    await ctx.sleep("on the way", "1s")
+    return number + 1
+
+
+@app.task
+async def three_legs(ctx: Context) -> None:
+    flow = app.workflow("three_legs")
+    await ctx.call(flow.add(leg, flow.add(leg, flow.add(leg, 1).result).result))
+    raise PermanentError("no money")
+
+
+@pytest.mark.parametrize("one_by_one", [1, 100])
+def test_a_member_is_undone_after_its_dependents(
+    ff: Lab, one_by_one: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("flowfabric.worker.undoing_called.ONE_BY_ONE_MAX", one_by_one)
+    ff.submit(three_legs)
+    ff.advance(minutes=1)
+    assert undone() == ["release 3", "release 2", "release 1"]

@@ -576,3 +576,19 @@ async def test_a_rerun_names_the_answers_that_it_keeps_behind_an_undone_step(ff:
         await ff.advance(seconds=1)
     (line,) = [str(each) async for each in run.log(follow=False) if "are kept" in str(each)]
     assert "'parts' was undone" in line and "are kept: 'delivered'. If" in line
+
+
+@app.task
+async def two_steps(ctx: Context) -> None:
+    await both(ctx, "flight")
+    await both(ctx, "hotel")
+    await ctx.wait_for_signal("confirmed")
+
+
+async def test_a_step_whose_function_has_failed_is_not_done_again(ff: Lab) -> None:
+    broken.add("hotel")
+    await (run := await ff.submit(two_steps)).cancel()
+    assert undone() == ["release flight"]
+    await ff.client.run(run.id).rerun()
+    await ff.advance(seconds=1)
+    assert happened == ["book flight"]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from flowfabric.contract import limits
 from flowfabric.contract.errors import EdgeGroupPolicyFixed, ExecutionNotInFlow
 from tests.conformance.edge.test_stage import edge
@@ -37,3 +39,21 @@ async def test_a_policy_before_the_edges_leaves_the_delay(world: World) -> None:
     assert await run(world) == ["a"]
     await world.edge.stage(**edge(flow, 1, made["a"], late))
     assert await run(world) == ["late"]
+
+
+@pytest.mark.parametrize("reason", ["started", "ended", "one has succeeded", "decided"])
+async def test_each_reason_fixes_the_policy(world: World, reason: str) -> None:
+    flow, made = await opened(world, *"abc")
+    a, b, c = made.values()
+    if reason == "ended":
+        await world.execution.cancel(c, source="operator_override")
+    elif reason == "started":
+        await world.claim(max_tasks=3)
+    else:
+        for number, upstream in enumerate((a, b)):
+            await world.edge.stage(**edge(flow, number, upstream, c))
+        await run(world, most=1 + (reason == "decided"))
+    await world.advance(0)
+    await world.refused(
+        EdgeGroupPolicyFixed, world.edge.set_policy(flow_id=flow, downstream_execution_id=c, need=1)
+    )

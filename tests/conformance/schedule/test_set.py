@@ -345,3 +345,14 @@ async def test_a_new_timetable_has_no_instants_before_it(world: World) -> None:
     assert await runs(world) == []
     await world.advance(MINUTE_MS)
     assert len(await runs(world)) == 1
+
+
+@pytest.mark.parametrize(("overlap", "count"), [(Overlap.SKIP, 1), (Overlap.ALLOW, 2)])
+async def test_a_rerun_counts_as_an_overlap(world: World, overlap: Overlap, count: int) -> None:
+    await schedule(world, overlap=overlap)
+    await world.advance(HOUR_MS - world.now_ms % HOUR_MS)
+    await finish(world, lease := await take(world))
+    await world.execution.replay(lease.execution_id)
+    await world.advance(0)
+    await world.advance(HOUR_MS)
+    assert len(await runs(world)) == count
