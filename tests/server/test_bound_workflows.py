@@ -11,7 +11,9 @@ from flowfabric.contract.flow import FlowAdd, FlowCreate
 from flowfabric.contract.ids import mint_uuid
 from flowfabric.contract.lease import NO_KIND, LeaseClaim
 from flowfabric.contract.operations import OPERATIONS
-from flowfabric.contract.schedule import ScheduleSet
+from flowfabric.contract.policies import KindDefaults
+from flowfabric.contract.schedule import SchedulePublish, ScheduleSet, TaskSchedule
+from flowfabric.contract.worker import TaskDescription, WorkerList, WorkerRegister
 from flowfabric.worker import Worker
 
 ALL, MAIL, ACME = (f"{name}-{'s' * 20}" for name in ("all", "mail", "acme"))
@@ -109,3 +111,39 @@ async def test_a_command_without_its_optional_run_concerns_all_tasks(mail):
         await mail.stores.lease.grant(grant(worker_id="w", worker_instance="1", lanes=("default",)))
     with pytest.raises(Forbidden):
         await mail.stores.budget.report_usage(report(budget_id="b", usage={"tokens": 1}))
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        {"kinds": ("mail.send", "bill")},
+        {"defaults": (KindDefaults(kind="bill", lane="nowhere"),)},
+        {"tasks": (TaskDescription(kind="bill", about="Something else."),)},
+    ],
+)
+async def test_a_worker_publishes_nothing_for_other_tasks(site, other) -> None:
+    own = {"worker_id": "w", "worker_instance": "w", "lanes": ("default",), "kinds": ("mail.send",)}
+    async with connect(site.url, token=MAIL) as ff:
+        with pytest.raises(Forbidden):
+            await ff.stores.worker.register(WorkerRegister(**own | other))
+
+
+async def test_a_worker_publishes_no_schedule_over_that_of_another_task(site) -> None:
+    async with connect(site.url, token=ALL) as admin, connect(site.url, token=MAIL) as ff:
+        await admin.stores.schedule.set(ScheduleSet(name="mail.send", kind="bill", expression="@daily"))
+        own = (TaskSchedule(kind="mail.send", expression="@daily"),)
+        with pytest.raises(Forbidden):
+            await ff.stores.schedule.publish(
+                SchedulePublish(publisher="mail", kinds=("mail.send",), schedules=own)
+            )
+
+
+async def test_workers_are_listed_with_the_tokens_tasks_alone(site) -> None:
+    async with connect(site.url, token=ALL) as admin, connect(site.url, token=MAIL) as ff:
+        for name, kinds in (("both", ("bill", "mail.send")), ("other", ("bill",))):
+            await admin.stores.worker.register(
+                WorkerRegister(worker_id=name, worker_instance=name, lanes=("default",), kinds=kinds)
+            )
+        assert [each.kinds for each in (await ff.stores.worker.list(WorkerList())).workers] == [
+            ("mail.send",)
+        ]

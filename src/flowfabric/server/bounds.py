@@ -24,8 +24,8 @@ from flowfabric.contract.lane import LaneList, LanePage
 from flowfabric.contract.lease import NO_KIND
 from flowfabric.contract.manifest import Operation, Scope
 from flowfabric.contract.relations import CALL, FLOW_LANE, JOIN
-from flowfabric.contract.schedule import ScheduleDescribe, ScheduleSet
-from flowfabric.contract.worker import WorkerInfo, WorkerList
+from flowfabric.contract.schedule import ScheduleDescribe, SchedulePublish, ScheduleSet
+from flowfabric.contract.worker import WorkerInfo, WorkerList, WorkerRegister
 from flowfabric.server.tokens import Bounds
 
 REMEMBERED_MAX: Final = 10_000
@@ -67,6 +67,10 @@ class Fence:
             return command
         if bounds.tasks and isinstance(command, ScheduleSet):
             await self._check_replaced(bounds, command)
+        if bounds.tasks and isinstance(command, SchedulePublish):
+            command.check()
+            for each in command.schedules:
+                await self._check_replaced(bounds, each.as_set(command.namespace, command.publisher))
         ids = _ids_in(command)
         if not ids and "namespace" not in fields:
             raise Forbidden(f"{operation.name} concerns all namespaces, and this token is bound")
@@ -176,9 +180,9 @@ def _within(bounds: Bounds, operation: Operation, command: Any) -> Any:
             elif not bounds.has_task(command.kind):
                 raise _outside(bounds.tasks, "task")
         elif "kinds" in fields:
-            if not command.kinds or not all(
-                bounds.has_task(each) or each == NO_KIND for each in command.kinds
-            ):
+            published = (*command.defaults, *command.tasks) if isinstance(command, WorkerRegister) else ()
+            kinds = {*command.kinds, *(each.kind for each in published)} - {NO_KIND}
+            if not command.kinds or not all(map(bounds.has_task, kinds)):
                 raise _outside(bounds.tasks, "task")
         elif "members" in fields:
             if not all(each.is_flow or bounds.has_task(each.kind) for each in command.members):
