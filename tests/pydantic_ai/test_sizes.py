@@ -4,9 +4,12 @@ import pytest
 from pydantic_ai import Agent
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
+from pydantic_ai.models.test import TestModel
 
-from flowfabric import App, Context
+from flowfabric import App, Context, connect
 from flowfabric.pydantic_ai import FlowFabricDurability
+from flowfabric.worker import Worker
+from tests.payloads.conftest import keys  # noqa: F401 -- a fixture
 
 app = App("sizes")
 case = {}
@@ -65,3 +68,30 @@ def test_a_call_that_cannot_be_shown_is_denied(ff, arguments, reason) -> None:
     case.update(call=ToolCallPart("save", arguments))
     assert reason in ff.submit(write).result()
     assert (case["requests"], case["calls"]) == (2, 0)
+
+
+streaming = Agent(
+    TestModel(custom_output_text="read"), name="reader", capabilities=[FlowFabricDurability(stream=True)]
+)
+
+
+@streaming.tool_plain
+def fetch() -> str:
+    return "x" * case["size"]
+
+
+@app.task(retries=0)
+async def read(ctx: Context) -> str:
+    return (await streaming.run("go")).output
+
+
+@pytest.mark.parametrize(("size", "is_encrypted"), [(70_000, False), (55_000, True)])
+async def test_an_event_too_large_for_a_frame_is_left_out(size, is_encrypted, request) -> None:
+    """Encryption leaves less room."""
+    case.update(size=size)
+    if is_encrypted:
+        request.getfixturevalue("keys")
+    async with connect("sqlite:///:memory:") as client, Worker(client.stores, app):
+        run = await client.submit(read)
+        assert await run.result() == "read"
+        assert sum(["omitted_bytes" in frame.value async for frame in run.stream()]) == 1

@@ -31,6 +31,7 @@ from flowfabric.client.durations import Duration
 from flowfabric.contract import limits
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE
+from flowfabric.payloads.settings import frame_bytes_max
 from flowfabric.pydantic_ai.requests import spend
 from flowfabric.pydantic_ai.units import Schemas, Units, events, handler_here
 from flowfabric.worker.answers import SignalTimeout, Signers, encode_about
@@ -219,7 +220,7 @@ async def _write(run: RunContext[Any], happening: AsyncIterable[AgentStreamEvent
         if not isinstance(ctx, Context):
             continue
         frame = events().dump_json(event)
-        if len(frame) > limits.FRAME_BYTES_MAX:
+        if len(frame) > frame_bytes_max():
             call = getattr(event, "tool_call_id", None)
             frame = msgspec.json.encode(
                 {"event_kind": event.event_kind, "tool_call_id": call, "omitted_bytes": len(frame)}

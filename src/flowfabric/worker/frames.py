@@ -104,7 +104,10 @@ class FrameWriter:
         )
         frame.check()
         if len(payload.data) > limits.FRAME_BYTES_MAX // 2 and len(payload.data) > frame_bytes_max():
-            raise RetentionLimitExceeded(limit_bytes=frame_bytes_max())
+            most = frame_bytes_max()
+            raise RetentionLimitExceeded(
+                f"with encryption, a frame has at most {most:,} bytes", limit_bytes=most
+            )
         self._last = frame.sequence
         if is_in_step():
             self._last_in_step = frame.sequence
