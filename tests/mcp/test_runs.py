@@ -320,3 +320,10 @@ async def test_a_model_arrives_as_the_client_sent_it(ff: Embedded, extensions) -
         result = await client.call_tool("update", {"patches": [{"name": "Ada"}]})
         assert result.content[0].text == '[{"name":"Dr Ada"}]'
         assert (await client.call_tool("update", {"patches": [{"mail": 1}]})).is_error
+
+
+async def test_a_declined_question_is_a_rejection(ff: Embedded) -> None:
+    tasks = Tasks()
+    tasks.action = "decline"
+    async with connected(ff, tasks) as client:
+        assert (await client.call_tool("escalate", {})).content[0].text == "false"

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import threading
-from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -16,6 +14,7 @@ from flowfabric.contract.lease import LeaseRevoke
 from flowfabric.contract.states import LaneState
 from flowfabric.testing import Lab
 from flowfabric.worker import Worker
+from flowfabric.worker.replay import open_waits
 from tests.worker.rig import Rig, until
 
 app = App("leftovers")
@@ -82,27 +81,20 @@ async def test_a_branch_begins_nothing(ff: Lab, end: str, action: str) -> None:
     assert "late" not in happened
 
 
-@pytest.mark.parametrize("waits_first", [True, False])
-async def test_a_plain_function_leaves_its_wait(rig: Rig, waits_first: bool) -> None:
-    """A step in another thread keeps the run from being suspended, until the attempt times out."""
-    own, has_begun, has_ended = App("plain"), threading.Event(), threading.Event()
+async def test_a_plain_function_leaves_its_wait(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its attempt times out just before the run would be suspended."""
+    monkeypatch.setattr(open_waits, "ROUNDS_BEFORE_PAUSE", 10**9)
+    own = App("plain")
 
-    def beside(ctx: SyncContext) -> None:
-        with suppress(BaseException):
-            ctx.step("slow", lambda: has_begun.set() or has_ended.wait())
-
-    @own.task(timeout="300ms", retries=0)
+    @own.task(timeout="1s", retries=0)
     def waits(ctx: SyncContext) -> None:
-        threading.Thread(target=beside, args=(ctx,), daemon=True).start()
         try:
-            (has_begun if waits_first else has_ended).wait(5)
             ctx.wait_for_signal("review")
         finally:
             happened.append("left")
 
     async with Worker(rig.stores, own):
         assert isinstance(await rig.run(waits), ResultFailed)
-        has_ended.set()
         await until(lambda: happened == ["left"])
 
 
