@@ -65,7 +65,7 @@ CHECKS := types format lint layers spelling lua architecture
 check: $(VENV)/.dev ## Run formatter, linters, types, layers, spelling and the architecture tests
 	@$(MAKE) --no-print-directory --jobs 2 $(if $(filter output-sync,$(.FEATURES)),--output-sync) $(CHECKS:%=check-%)
 
-check-types: ; $(BIN)/basedpyright
+check-types: ; nice $(BIN)/basedpyright
 check-format: ; $(BIN)/ruff format --check .
 check-lint: ; $(BIN)/ruff check .
 check-layers: ; $(BIN)/lint-imports --no-logo --no-cache
