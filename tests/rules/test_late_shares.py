@@ -1,4 +1,4 @@
-"""Decisions about a lease reach the book late and repeatedly. A running task keeps its shares, and no share is left over."""
+"""Decisions about a lease reach the book late or twice. A running task keeps its shares, and none is left over."""
 
 from __future__ import annotations
 

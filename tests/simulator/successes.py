@@ -1,4 +1,4 @@
-"""An operator reruns a saga that has succeeded from one of its steps, and cancels it. Only the new bookings are released."""
+"""An operator reruns a completed saga from one of its steps, and cancels it. Only the new bookings are released."""
 
 from __future__ import annotations
 

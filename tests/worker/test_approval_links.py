@@ -134,6 +134,7 @@ async def asks_beside_a_wait(ctx: Context) -> None:
 async def test_a_start_during_the_wait_sends_no_link_again(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FF_PUBLIC_URL", "https://ff.example.org")
     async with Worker(rig.stores, app):
-        assert await rig.answer(run := await rig.submit(asks_beside_a_wait), "other")
+        run = await rig.submit(asks_beside_a_wait)
+        assert await rig.answer(run, "other")
         await rig.until_state(run, PublicState.SUSPENDED)
     assert done == {"anna": 1}

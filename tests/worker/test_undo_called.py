@@ -539,11 +539,6 @@ async def test_a_cancel_between_the_work_and_its_registration(ff: Lab, way: str,
     assert cancelled and undone() == ["release ride", "release visa"]
 
 
-async def release_slowly(what: str, seconds: int) -> None:
-    await asyncio.sleep(seconds)  # sleeps: by virtual time
-    await release(what)
-
-
 @app.task
 async def leg(ctx: Context, number: int) -> int:
     await ctx.undo("leg", release_slowly, await ctx.step("leg", book, str(number)), number)
