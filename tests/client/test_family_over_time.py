@@ -131,3 +131,38 @@ async def test_finished_calls_are_not_listed_again_and_again(ff, source, monkeyp
     await ff.advance(seconds=10)
     reader.task.cancel()
     assert 0 < starts["lists"] <= 10 / family.LOOK_EVERY_S
+
+
+@app.task
+async def timed(ctx: Context, seconds: int) -> None:
+    await ctx.sleep("before", seconds)
+    await ctx.stream(seconds)
+
+
+@app.task
+async def staggered(ctx: Context) -> None:
+    await asyncio.gather(ctx.call(timed, 10), ctx.call(part, 0), ctx.map(timed, [1, 2, 11]))
+
+
+@pytest.mark.parametrize("begins_after_s", [9, 20])
+async def test_each_cursor_goes_on_with_the_rest(ff, monkeypatch, begins_after_s: int) -> None:
+    """A listing takes time: a run that it shows as live may end before one that it shows as ended."""
+    monkeypatch.setattr(family, "SEVERAL", 1)
+    run, list_members = ff.client.run((await ff.submit(staggered)).id), ff.backend.flow.list_members
+
+    async def slowly(command):
+        page = await list_members(command)
+        await ff.advance(seconds=3)
+        return page
+
+    async def read(start=None):
+        return [frame async for frame in run.stream(start=start, called=True, follow=False)]
+
+    await ff.advance(seconds=begins_after_s)
+    with monkeypatch.context() as patch:
+        patch.setattr(ff.backend.flow, "list_members", slowly)
+        frames = await read()
+    values = [frame.value for frame in frames]
+    assert values == [1, 2, "part 0", 10, 11]
+    for at, frame in enumerate(frames):
+        assert [each.value for each in await read(frame.cursor)] == values[at + 1 :]

@@ -115,14 +115,17 @@ class _Cursor:
         self._latest[own] = cursor
         self._is_alone &= own == self._root
 
-    def shorten(self, relatives: Iterable[Relative], read: Container[Relative]) -> None:
-        """Leave out runs that have ended, if it is long; `read` have been read to their ends."""
+    def shorten(self, relatives: Iterable[Relative], read: Container[Relative], listed_at_ms: int) -> None:
+        """Leave out runs that have ended, if it is long; `read` have been read to their ends.
+
+        A run that is listed as live, or not at all, may have ended at any time since the listing began.
+        """
         if len(self._latest) <= SEVERAL:
             return
         ended = [(each.completed_at_ms, each) for each in relatives if each.completed_at_ms is not None]
         left = (at_ms for at_ms, run in ended if run not in read)
         last_ms = max((at_ms for at_ms, _ in ended), default=0)
-        self._ended_ms = max(self._ended_ms, min(left, default=last_ms))
+        self._ended_ms = max(self._ended_ms, min(last_ms, listed_at_ms, *left))
         for at_ms, run in ended:
             if at_ms < self._ended_ms:
                 self._latest.pop(_short(run.execution_id), None)
@@ -161,6 +164,8 @@ class Family(Generic[FrameT]):
         """Up to which frame they have been read."""
         self._relatives: Sequence[Relative] = ()
         """The latest listing."""
+        self._listed_at_ms: int = 0
+        """When it began."""
         self._finished: dict[Relative, list[Relative]] = {}
         """Listings of calls that have ended with everything below them."""
         self._read_whole: set[Relative] = set()
@@ -186,7 +191,7 @@ class Family(Generic[FrameT]):
                 if frame is None:
                     self._passed_whole.add(relative)
                     continue
-                cursor.shorten(self._relatives, self._passed_whole)
+                cursor.shorten(self._relatives, self._passed_whole, self._listed_at_ms)
                 cursor.pass_by(relative.execution_id, frame.cursor)
                 yield relative, frame, str(cursor)
             await looking  # it may have failed
@@ -207,19 +212,19 @@ class Family(Generic[FrameT]):
 
     async def _read_all(self, cursor: _Cursor, *, follow: bool) -> None:
         """Read the frames so far in the order of their writing; then follow each run until the first has ended."""
-        self._relatives = await self._list(self._root)
+        await self._list_all()
         self._read_whole.update(filter(cursor.was_read, self._relatives))
         self._passed_whole |= self._read_whole
         await self._catch_up(cursor)
         if not follow:
             return
         while await self._follow_for_a_while(cursor):
-            self._relatives = await self._list(self._root)
+            await self._list_all()
         for reader in self._readers.values():  # submitted tasks may go on by themselves
             reader.cancel()
         await asyncio.gather(*self._readers.values(), return_exceptions=True)
         self._finished.clear()
-        self._relatives = await self._list(self._root)
+        await self._list_all()
         await self._catch_up(cursor)
 
     async def _catch_up(self, cursor: _Cursor) -> None:
@@ -300,6 +305,10 @@ class Family(Generic[FrameT]):
     def _until_removed(self, relative: Relative) -> AbstractContextManager[None]:
         """End the stream of a called run quietly when retention removes that run."""
         return nullcontext() if relative is self._root else suppress(ExecutionNotFound)
+
+    async def _list_all(self) -> None:
+        at_ms = await self._stores.now_ms()
+        self._relatives, self._listed_at_ms = await self._list(self._root), at_ms
 
     async def _list(self, above: Relative) -> list[Relative]:
         """List a run and its calls at any depth, without undoings."""
