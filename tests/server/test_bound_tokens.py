@@ -228,3 +228,18 @@ def test_a_file_that_changes_counts(tmp_path: Path, caplog: pytest.LogCaptureFix
     path.unlink()
     now[0] += 2
     assert tokens.find(f"{SECRET}22") is not None
+
+
+async def test_the_description_and_metrics_show_no_other_tasks(shared: Site) -> None:
+    for namespace, kind in (("default", "mail.send"), ("default", "bill"), ("acme", "pack")):
+        worker = {"worker_id": kind, "worker_instance": kind, "lanes": ["default"], "namespace": namespace}
+        await shared.post(
+            "/v1/workers", worker | {"kinds": [kind], "tasks": [{"kind": kind, "about": "A task."}]}
+        )
+    for end, kind in (("a", "pack"), ("t", "mail.send")):
+        as_(shared, end)
+        body = (await shared.get("/v1/openapi.json")).json["paths"]["/v1/executions"]["post"]["requestBody"]
+        assert [
+            each["value"]["kind"] for each in body["content"]["application/json"]["examples"].values()
+        ] == [kind]
+    assert (await shared.get("/metrics")).code == "forbidden"

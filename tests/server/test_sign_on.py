@@ -419,3 +419,16 @@ def test_settings_as_people_write_them(tmp_path: Path) -> None:
     assert setting.groups[1].bounds.namespaces == ("acme",)
     assert SECRET not in repr(ServerSettings.load(given))
     assert SECRET not in repr(Person(name="anna", groups=(), is_in_too_many=False, id_token=SECRET))
+
+
+async def test_groups_in_a_nested_claim(start: Start, identity: Provider) -> None:
+    site = await start(variables(identity.url, FF_SSO_GROUPS_CLAIM="realm_access.roles"))
+    for claim, status in (({"roles": ["staff"]}, 303), ({"roles": ["guests"]}, 403), ("staff", 403)):
+        identity.claims["realm_access"] = claim
+        assert (await Browser(site).log_in()).status == status
+
+
+async def test_a_provider_that_names_another_issuer_gets_no_login(start: Start, identity: Provider) -> None:
+    settings = variables(identity.url)
+    identity.url += "/other"
+    assert (await Browser(await start(settings)).send("GET", "/sso/login")).status == 401
