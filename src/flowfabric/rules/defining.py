@@ -244,10 +244,11 @@ def change_budget(book: Book, command: BudgetChange) -> BudgetStatus:
         changes |= {"resets": "", "timezone": ""}
     if command.resets:
         changes |= {"resets": command.resets, "timezone": command.timezone, "reset_interval_ms": 0}
+    changed = replace(limit, **changes)
     if "resets" in changes:
-        for place, standing in book.standings(key).items():  # periods that have ended stay ended
-            book.stand(place, standing)
-    book.define(key, replace(limit, **changes))
+        for place, standing in book.standings(key).items():  # a period is over by either timetable
+            book.stand(place, rules.at(changed, standing, book.now_ms))
+    book.define(key, changed)
     return describe_budget(book, command)
 
 

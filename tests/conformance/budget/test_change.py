@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from flowfabric.contract import limits
 from flowfabric.contract.errors import BudgetNotFound, InvalidInput
 from tests.conformance.budget.test_create import spending
@@ -45,3 +47,18 @@ async def test_a_longer_period_brings_no_usage_back(world: World) -> None:
     await world.advance(90_000)
     await world.budget.change(budget_id="b", reset_interval_ms=600_000)
     assert (await world.budget.describe(budget_id="b")).used == {"tokens": 0}
+
+
+@pytest.mark.parametrize(("before", "used"), [({"resets": "@daily"}, 7), ({"resets": "@yearly"}, 0), ({}, 0)])
+async def test_a_daily_reset_ends_a_period_from_before_today(
+    world: World, before: dict[str, str], used: int
+) -> None:
+    """The reply shows that. The same reset again, as at each start of a program, changes nothing."""
+    day_ms = 86_400_000
+    await world.budget.create(budget_id="b", hard={"tokens": 10}, **before)
+    await world.advance(day_ms - world.now_ms % day_ms + 1_000)
+    await world.budget.report_usage(budget_id="b", usage={"tokens": 7})
+    assert (await world.budget.change(budget_id="b", resets="@daily")).used == {"tokens": used}
+    assert (await world.budget.describe(budget_id="b")).used == {"tokens": used}
+    await world.advance(day_ms - 1_000)
+    assert not any((await world.budget.describe(budget_id="b")).used.values())
