@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from flowfabric.backends.composed import audit
 from flowfabric.contract import limits
 from flowfabric.contract.audit import AuditEntry
@@ -76,3 +78,16 @@ async def test_refused(world: World) -> None:
     await world.refused(InvalidInput, world.audit.list(limit=0))
     await world.refused(InvalidInput, world.audit.list(cursor="x"))
     await world.refused(InvalidInput, world.audit.list(actor="x" * (limits.NAME_LENGTH_MAX + 1)))
+
+
+@pytest.mark.parametrize("pause_ms", [1, audit.VOLUME_MS // 3, 2 * audit.VOLUME_MS])
+async def test_a_search_goes_on_past_the_volumes_of_one_page(
+    world: World, monkeypatch, pause_ms: int
+) -> None:
+    monkeypatch.setattr(audit, "VOLUME_ENTRIES", 1)
+    monkeypatch.setattr(audit, "VOLUMES_MAX", 2)
+    for number in range(9):
+        await write(world, entry(world, "ben" if number % 4 else "ann", number))
+        await world.advance(pause_ms)
+    found = await world.pages("audit.list", "entries", actor="ann")
+    assert [each.about["lane"] for each in found] == ["lane-8", "lane-4", "lane-0"]

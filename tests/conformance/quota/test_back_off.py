@@ -30,3 +30,13 @@ async def test_only_under_a_live_lease(world: World) -> None:
     await world.advance(TTL_MS)
     with pytest.raises(LeaseExpired):
         await world.quota.back_off(lease, retry_after_ms=3_000)
+
+
+@pytest.mark.parametrize("shared", ["lane:default", "namespace"])
+async def test_the_limit_of_a_queue_or_namespace_stays_open(world: World, shared: str) -> None:
+    await world.quota.create(quota_id=shared, max_running=9)
+    await world.quota.back_off(
+        await world.leased(policy=policy(quota=KindQuota(max_running=9))), retry_after_ms=3_000
+    )
+    other = await world.create(kind="other")
+    assert (await world.claim_one()).execution_id == other

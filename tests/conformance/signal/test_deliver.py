@@ -100,3 +100,8 @@ async def test_bounds(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SIGNALS_PER_WAITPOINT_MAX", 1)
     await world.signal.deliver(waitpoint_token=full.token)
     await world.refused(SignalLimitExceeded, world.signal.deliver(waitpoint_token=full.token))
+
+
+async def test_a_token_does_not_go_with_another_run(world: World) -> None:
+    made = await world.suspension.create_waitpoint(await world.leased(), key="a")
+    await world.refused(InvalidToken, world.signal.deliver(await world.create(), waitpoint_token=made.token))

@@ -14,6 +14,7 @@ async def test_revoked_links_open_nothing(world: World) -> None:
     links = [*made.links, await world.suspension.create_link(lease.execution_id, **about)]
     own, bens, later = (link.url.partition("=")[2] for link in links)
     await world.suspension.revoke_link(lease.execution_id, **about)
+    await world.suspension.create_link(lease.execution_id, **about | {"person": "ben"})
     for code in (own, later):
         await world.refused(InvalidToken, world.suspension.use_link(code=code, decision="approved"))
     assert (await world.suspension.read_link(code=bens)).is_open
