@@ -16,7 +16,15 @@ def runs_for(events: list[Event]) -> list[Event]:
         *_batches_at_failovers(events),
         *_writes_at_failovers(events),
         *_partly_undone_call(events),
+        *_line_before_a_wait(events),
     ]
+
+
+def _line_before_a_wait(events: list[Event]) -> list[Event]:
+    """Logs are checked only without faults."""
+    plan = [{"do": "progress", "name": "line"}, {"do": "sleep", "name": "nap", "seconds": 2}]
+    run = {"act": "submit", "id": "logs", "namespace": "default", "kind": "simple", "t": 0, "plan": plan}
+    return [run] * all(each["act"] != "fault" for each in events)
 
 
 def _partly_undone_call(events: list[Event]) -> list[Event]:
