@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote_plus
 
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
@@ -213,9 +214,9 @@ async def test_a_key_opens_values_in_this_tab(
         await page.get_by_role("button", name="Start", exact=True).click()
         await expect(result).to_contain_text(f"Dear {SECRET}Dear {SECRET}")
         secret = keys.read_text().split()[-1]
-        assert not [text for text in sent if "Erna" in text or secret in text], "no request has a word of it"
+        assert not [text for text in sent if "Erna Muster" in unquote_plus(text) or secret in text]
 
         (again, *_) = [info.execution_id async for info in ff.list(task="letter")]
         stored: Any = await backend.execution.read_context(ExecutionReadContext(execution_id=again))
-        assert b"Erna" not in stored.input.data
+        assert b"Erna Muster" not in stored.input.data
         assert await ff.run(again).input() == {"name": SECRET, "copies": 2}

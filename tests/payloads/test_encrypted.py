@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from base64 import b64encode
 from pathlib import Path
 from typing import Any
 
@@ -73,6 +74,13 @@ async def refused(ctx: Context, name: str) -> None:
         raise
 
 
+def shows_secret(data: bytes) -> bool:
+    """Look for the secret in clear and in Base64. A short word of it would occur in a ciphertext by chance."""
+    texts = (SECRET.encode(), SECRET.upper().encode())
+    parts = [text[shift : shift + 9] for text in texts for shift in range(3)]
+    return any(part in data or b64encode(part) in data for part in parts)
+
+
 async def has_a_word(folder: Path) -> list[str]:
     """Return which files and values outside of the store have something of the secret."""
     found = {
@@ -86,7 +94,7 @@ async def has_a_word(folder: Path) -> list[str]:
                 path = f"{run}/{name}"
                 found[path] = b"".join([bytes(piece) async for piece in storage.read(path)])
     assert found
-    return [path for path, data in found.items() if any(word in data for word in (b"Erna", b"ERNA"))]
+    return [path for path, data in found.items() if shows_secret(data)]
 
 
 async def first_seen(ff: flowfabric.Client, run_id: Any) -> bytes:
@@ -112,7 +120,7 @@ async def test_no_store_has_a_word(store: str, keys: Path, tmp_path: Path) -> No
             assert frames[0]["so far"][:9] == "Dear Erna"
             assert frames[1] == {"to": {"name": SECRET}, "left": 2}
             assert SECRET in str(await run.describe()), "the progress"
-            assert b"Erna" not in await first_seen(ff, run.id)
+            assert not shows_secret(await first_seen(ff, run.id))
         run = await ff.submit(told, SECRET)
         found = await run.result(timeout="60s")
         assert found[:3] == [SECRET.upper()] * 3 and found[4] == 1
@@ -399,7 +407,7 @@ async def test_limits_and_token_counts_read_what_they_need(
         run = await ff.submit(served, "acme", SECRET)
         assert await run.result(timeout="60s") == f"acme: {SECRET}"
         data = await first_seen(ff, run.id)
-        assert b'"tenant":"acme"' in data and b"Erna" not in data
+        assert b'"tenant":"acme"' in data and not shows_secret(data)
         total = (await ff.stores.step.sum_models(StepSumModels())).total
         assert (total.input_tokens, total.output_tokens) == (7, 5)
         (step,) = (await ff.stores.step.list(StepList(execution_id=run.id))).steps
