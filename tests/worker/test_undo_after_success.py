@@ -139,3 +139,31 @@ async def test_an_inner_registration_is_not_for_the_repeated_step(ff: Lab) -> No
     await ff.client.run((await ff.submit(registers_late)).id).rerun(from_step="package")
     await ff.advance(minutes=1)
     assert (booked, released) == (["0", "1"], [])
+
+
+@app.task
+async def tour(ctx: Context, pause: int, legs: int = 3) -> None:
+    await ctx.call(reserve, await ctx.step("key", lambda: str(len(booked))))
+    await ctx.sleep("rest", pause)
+    if legs > 1:
+        await ctx.begin_anew(pause=pause, legs=legs - 1)
+
+
+@app.task
+async def guide(ctx: Context, pause: int) -> None:
+    await ctx.call(tour, pause)
+    await ctx.wait_for_signal("confirmed")
+
+
+@pytest.mark.parametrize("pause", [0, 1])
+@pytest.mark.parametrize(("from_step", "present"), [("rest", "012"), ("key", "013"), ("", "345")])
+async def test_a_caller_undoes_kept_calls_of_earlier_lives(
+    ff: Lab, pause: int, from_step: str, present: str
+) -> None:
+    caller = await ff.submit(guide, pause)
+    await ff.advance(seconds=10)
+    run = ff.client.run((await read_members(ff.backend, caller.id))[0].execution.execution_id)
+    await run.rerun(from_step=from_step)
+    await ff.advance(seconds=10)
+    await finish(ff, caller, "cancel")
+    assert "".join(reversed(released)) == present

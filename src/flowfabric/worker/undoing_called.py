@@ -20,19 +20,17 @@ from flowfabric.contract.execution import (
     ExecutionReadInfo,
     ExecutionSnapshot,
 )
-from flowfabric.contract.execution_records import ReplayRecord
 from flowfabric.contract.flow import MemberInfo
 from flowfabric.contract.flow_graph import FlowMember
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG
-from flowfabric.contract.states import TERMINAL_STATES, PublicState, TerminalOutcome
-from flowfabric.contract.step import UNDOER, StepList
+from flowfabric.contract.states import TERMINAL_STATES, PublicState
+from flowfabric.contract.step import UNDOER
 from flowfabric.worker import calls
 from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.errors import HandlerError, PermanentError
 from flowfabric.worker.flow_members import RawTask
 from flowfabric.worker.members import read_members, tasks_in
-from flowfabric.worker.step_records import name_came
 from flowfabric.worker.steps import steps_of
 from flowfabric.worker.undo import undoer_of
 from flowfabric.worker.undone import Undoer, UndoRecord, read_undoers
@@ -73,13 +71,6 @@ class Call(msgspec.Struct, frozen=True):
         return record is not None and not self.former and record.undoing_id not in self.earlier_undoings
 
 
-def last_success(ended: ExecutionSnapshot) -> ReplayRecord | None:
-    """Return the latest success of a run that was rerun afterwards."""
-    return next(
-        (each for each in reversed(ended.replays) if each.outcome == TerminalOutcome.SUCCESS.value), None
-    )
-
-
 async def find_calls(
     run: Attempt,
     ended: ExecutionSnapshot,
@@ -92,7 +83,6 @@ async def find_calls(
     undoers.sort(key=lambda each: (each.has_succeeded, each.info.created_at_ms))
     former = {each.info.tags.get(UNDOES_TAG): each for each in undoers}
     found: list[Call] = []
-    staying = await _calls_of_success(run, ended, members)
     has_succeeded = ended.public_state is PublicState.COMPLETED
     undoings: tuple[ExecutionId, ...] = ()
     for member in members:
@@ -100,7 +90,7 @@ async def find_calls(
         if member.name == UNDOER:
             undoings += (info.execution_id,)
             continue
-        if info.execution_id in staying or (member.outlives and has_succeeded):
+        if member.outlives and has_succeeded:
             continue
         parts = [each async for each in tasks_in(run.reads, member) if _may_have_deeds(each)]
         tasks = sorted((each.execution for each in parts), key=lambda each: each.completed_at_ms or 0)
@@ -132,24 +122,6 @@ async def read_former_undoers(run: Attempt) -> list[ExecutionInfo]:
         while FORMER_TAG in tags:
             found.insert(0, await _info(run, tags[FORMER_TAG]))
             tags = found[0].tags
-    return found
-
-
-async def _calls_of_success(
-    run: Attempt, ended: ExecutionSnapshot, members: Sequence[MemberInfo]
-) -> set[ExecutionId]:
-    """Return the calls that stay because they led to an earlier success, and are no part of the present one."""
-    if (success := last_success(ended)) is None:
-        return set()
-    earlier = [each for each in members if each.execution.created_at_ms < success.replayed_at_ms]
-    found = {each.execution.execution_id for each in earlier}
-    if ended.public_state is PublicState.COMPLETED:  # a rerun from a step has kept the calls before it
-        journal = await run.reads.step.list(StepList(execution_id=ended.execution_id, payloads=False))
-        kept = {
-            step.name for step in journal.steps if step.attempt_index <= (success.last_attempt_index or 0)
-        }
-        latest = {each.name: each.execution.execution_id for each in earlier}
-        found -= {call for name, call in latest.items() if name in kept or name_came(name) in kept}
     return found
 
 
