@@ -211,3 +211,22 @@ async def test_what_a_run_calls_takes_the_turns_of_its_key(world: World) -> None
         called = await world.flow.call(caller, name=name, members=(member,))
         seen = await world.describe(called.child_id)
         assert (seen.fairness_key, seen.weight) == ((key, 1) if key else ("a", 2))
+
+
+async def test_a_backlog_has_its_age(world: World) -> None:
+    """The places of a key run ahead of the clock. The alert for a long wait must not count from them."""
+    created_at_ms = world.now_ms
+    await create(world, "aaaaaa")
+    for _ in range(3):
+        await world.advance(6_000)
+        await world.execution.complete(await world.claim_one())
+        assert [each.oldest_at_ms for each in (await world.execution.count()).counts] == [created_at_ms]
+
+
+async def test_a_repeated_create_uses_no_turn(world: World, access: str) -> None:
+    """A cluster gives the place before it finds the run."""
+    first, _ = await create(world, "ab")
+    for _ in range(0 if access.endswith("cluster") else 5):
+        await create(world, "a", execution_id=first)
+    await create(world, "abab")
+    assert rounds(await claimed(world), 2) == ["ab"] * 3

@@ -229,3 +229,11 @@ async def test_what_only_holds_others_together(world: World) -> None:
     assert set(await world.listed()) == {created.flow_id, a, b}
     assert set(await world.listed(lane=FLOW_LANE)) == {created.flow_id, join}
     assert await world.listed(id_prefix=execution_uuid(join)[:12]) == [join]
+
+
+async def test_a_run_with_a_lost_lease_is_listed_once(world: World) -> None:
+    """It is active and can be claimed, so two indexes have it."""
+    lease = await world.leased(lease_ttl_ms=1_000)
+    await world.advance(1_000)
+    assert await world.listed(states=("waiting", "active")) == [lease.execution_id]
+    assert (await world.execution.change_many(kind="k", action="cancel", preview=True)).matched == 1

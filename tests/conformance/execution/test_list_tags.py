@@ -48,3 +48,12 @@ async def test_letter_case_is_that_of_all_alphabets(world: World) -> None:
     await world.create(tags={"shop.city": "Århus", "shop.street": "Große Straße"})
     for text in ("åRH", "shop.city=århus", "GROSSE"):
         assert len((await world.execution.list_tags(text=text)).tags) == 1, text
+
+
+async def test_a_value_is_found_as_it_is_written(world: World) -> None:
+    """Postgres does not know the other case of every letter."""
+    for value in ("İzmir", "Ștefan", "Ốc", "µm", "ﬁle", "Երևան"):
+        await world.create(tags={"shop.city": value})
+        for text in (value[:2], f"shop.city = {value}"):
+            (found,) = (await world.execution.list_tags(text=text)).tags
+            assert (found.tag, found.count) == (f"shop.city={value}", 1)

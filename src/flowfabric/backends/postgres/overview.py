@@ -73,8 +73,9 @@ class PostgresOverviews:
         command.check()
         wanted = tag_rules.parse_search(command.text)
         begins = wanted.name, wanted.value if wanted.is_value else None
+        typed = command.text.split("=", 1)[-1].strip()
         found = await self._calls.rows(
-            self._sql["tags"], command.namespace, *begins, TAGS_MAX, command.limit + 1
+            self._sql["tags"], command.namespace, *begins, TAGS_MAX, command.limit + 1, typed
         )
         tags = tuple(
             TagFound(

@@ -112,7 +112,12 @@ WITH route AS MATERIALIZED (
 )
 SELECT g.state, r.lane, r.kind, sum(g.how_many)::bigint AS how_many, min(g.oldest_at_ms) AS oldest_at_ms
 FROM (
-    SELECT 'waiting' AS state, r.id AS route_id, y.how_many, y.oldest_at_ms
+    -- The place of a run with a fairness key may be hours ahead. It has waited since its last change at the latest.
+    SELECT 'waiting' AS state, r.id AS route_id, y.how_many, least(y.oldest_at_ms, (
+        SELECT last_mutation_at_ms FROM ff.execution WHERE seq = (
+            SELECT seq FROM ff.ready WHERE route_id = r.id AND eligible_since_ms = y.oldest_at_ms
+            ORDER BY rank, id LIMIT 1)
+    )) AS oldest_at_ms
     FROM route AS r CROSS JOIN LATERAL (
         SELECT count(*) AS how_many, min(eligible_since_ms) AS oldest_at_ms FROM ff.ready WHERE route_id = r.id OFFSET 0
     ) AS y

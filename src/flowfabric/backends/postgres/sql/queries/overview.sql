@@ -66,8 +66,10 @@ WITH RECURSIVE named AS (
     ) AS n
     WHERE $1 IS NULL OR p.namespace = $1
 ), sought AS (
-    SELECT namespace, name, CASE WHEN $3::text IS NOT NULL THEN $3 WHEN starts_with(name, $2::text) THEN '' ELSE $2 END AS beginning
-    FROM named WHERE ($1 IS NULL OR namespace = $1) AND ($3 IS NULL OR name = $2)
+    -- $6 is the value as it was typed: stored values keep the letters that `_folded` does not know.
+    SELECT DISTINCT namespace, name, CASE WHEN $3::text IS NULL AND starts_with(name, $2::text) THEN '' ELSE b END AS beginning
+    FROM named, unnest(ARRAY[coalesce($3, $2), ff._folded($6::text)]) AS b
+    WHERE ($1 IS NULL OR namespace = $1) AND ($3 IS NULL OR name = $2)
 ), found AS (
     SELECT s.*, v.folded
     FROM sought AS s CROSS JOIN LATERAL (

@@ -3,7 +3,7 @@
 -- KEYS: all own lost
 -- ARGV: most:int rids:rest
 -- Refuses: slot_migrating
--- Touches: derived keys: the indexes of the routes, and the executions that are held or lost.
+-- Touches: derived keys: the indexes of the routes, and the executions that are first in line, held or lost.
 
 local reply, actives = ok(), {}
 local function add(state, rid, count, oldest, first)
@@ -29,15 +29,17 @@ end
 for _, rid in ipairs(rids) do
   actives[rid] = { 0, math.huge }
   local key = tag .. 'q:' .. rid
-  local score = redis.call('ZRANGE', key, 0, 0, 'WITHSCORES')[2]
+  local uuid, score = unpack(redis.call('ZRANGE', key, 0, 0, 'WITHSCORES'))
   local oldest = math.huge
   while score do
     -- The first of each priority is its oldest: see `score_of`. Those of one are less than 1e12 ms apart, and none is from a
     -- time later than the clock by a tenth of that.
     local ahead = math.floor((now + 1e11 - score) / 1e12) * 1e12
-    oldest = math.min(oldest, score + ahead)
-    score = redis.call('ZRANGE', key, string.format('(%.0f', now + 1e11 - ahead), '+inf', 'BYSCORE', 'LIMIT', 0, 1,
-      'WITHSCORES')[2]
+    -- The place of a run with a fairness key may be hours ahead. It has waited since its last change at the latest.
+    local v = redis.call('HGET', tag .. 'x:' .. uuid, 'v')
+    oldest = math.min(oldest, score + ahead, v and #v >= HEAD_BYTES and last_number(v, HEAD_BYTES) or now)
+    uuid, score = unpack(redis.call('ZRANGE', key, string.format('(%.0f', now + 1e11 - ahead), '+inf', 'BYSCORE',
+      'LIMIT', 0, 1, 'WITHSCORES'))
   end
   if oldest < math.huge then
     local first = most > 0 and redis.call('ZRANGE', key, 0, most - 1)

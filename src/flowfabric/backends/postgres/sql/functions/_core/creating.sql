@@ -121,7 +121,11 @@ DECLARE
     made integer;
 BEGIN
     IF num_nonnulls(VARIADIC p_turns) > 0 THEN
-        places := ff._places_of(p_now, p_go, p_shapes, p_priorities, p_delays, p_turns);
+        places := ff._places_of(p_now, ARRAY(
+            SELECT i.at::integer FROM unnest(p_ids, p_shapes) WITH ORDINALITY AS i(id, shape, at)
+            WHERE (p_go IS NULL OR i.at = ANY (p_go)) AND i.shape = ANY (p_known_shapes)
+                AND NOT EXISTS (SELECT FROM ff.execution e WHERE e.id = i.id OFFSET 0)
+        ), p_shapes, p_priorities, p_delays, p_turns);
     END IF;
     WITH shape AS MATERIALIZED (
         SELECT g.shape, g.route_id, s.*

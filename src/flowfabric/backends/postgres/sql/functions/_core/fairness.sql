@@ -85,7 +85,7 @@ BEGIN
 END
 $$;
 
--- Give places to the creates at positions `p_go` (null: all) that take turns and are not delayed; null for all others.
+-- Give places to the creates at positions `p_go` that take turns and are not delayed; null for all others.
 CREATE FUNCTION ff._places_of(
     p_now bigint, p_go integer[], p_shapes text[], p_priorities integer[], p_delays bigint[], p_turns text[]
 ) RETURNS bigint[]
@@ -101,7 +101,7 @@ BEGIN
             array_agg(split_part(i.turn, ' ', 1)::integer ORDER BY i.at) AS steps
         FROM unnest(p_shapes, p_priorities, p_delays, p_turns) WITH ORDINALITY AS i(shape, priority, delay, turn, at)
         CROSS JOIN LATERAL jsonb_to_record(i.shape::jsonb) AS s(namespace text, lane text)
-        WHERE (p_go IS NULL OR i.at = ANY (p_go)) AND i.turn IS NOT NULL AND (i.delay IS NULL OR i.delay <= p_now)
+        WHERE i.at = ANY (p_go) AND i.turn IS NOT NULL AND (i.delay IS NULL OR i.delay <= p_now)
         GROUP BY s.namespace, s.lane, i.priority
         -- Two batches take lines in the same order.
         ORDER BY s.namespace COLLATE "C", s.lane COLLATE "C", i.priority
