@@ -41,5 +41,5 @@ def test_no_script_breaks_an_invariant(steps: list[Step]) -> None:
 @settings(max_examples=EXAMPLES // 12)
 @given(steps=SCRIPTS)
 def test_no_script_breaks_an_invariant_anywhere(store: str, steps: list[Step]) -> None:
-    """The same holds on every store; the differential suite runs more scripts there, in one partition."""
+    """The same holds on every store; the differential suite compares their replies."""
     asyncio.run(_run(store, steps))

@@ -1,70 +1,61 @@
-"""Every backend answers, refuses and stores what SQLite, which runs the rules themselves, does."""
+"""Every store answers, refuses and stores the same as SQLite, which runs the rules themselves.
+
+`FLOWFABRIC_STORE_SEEDS=300` tries more seeds.
+"""
 
 from __future__ import annotations
 
-import asyncio
-from typing import Any
-from unittest.mock import patch
+import os
 
-import msgspec
 import pytest
-from hypothesis import given, settings, strategies as st
 
 from flowfabric import backends
 from flowfabric.backends.clock import ManualClock
 from flowfabric.backends.composed.presence import Presence
-from tests.conformance.conftest import OTHER_STORES, SLOW_STORES, emptied
-from tests.conformance.scripts import SCRIPTS, Step
+from flowfabric.contract.ids import PartitionCounts
+from tests.conformance.conftest import OTHER_STORES, emptied
 from tests.conformance.world import START_MS, World
-from tests.conftest import EXAMPLES
-from tests.differential.transcript import ONE_PARTITION, Transcript
+from tests.differential.player import Player
+from tests.differential.reader import Reader
+from tests.differential.transcript import Line, Transcript, differences
+from tests.simulator import bounds
 
-REQUIRED = st.sampled_from([(), ("gpu",)])
+SEEDS = range(int(os.environ.get("FLOWFABRIC_STORE_SEEDS", "2")))
+COMMANDS = 120
 
 
-async def _transcript(url: str, steps: list[Step], required: tuple[str, ...]) -> list[Any]:
+async def play(store: str, seed: int, *, takes_turns: bool) -> list[Line]:
+    partitions = PartitionCounts(flow=4 if seed % 2 else 1, budget=1, quota=1)
+    url = "sqlite:///:memory:" if store == "sqlite" else emptied(store, partitions)
     clock = ManualClock(start_ms=START_MS)
-    # How long they keep results is what new stores differ in.
-    backend = await backends.connect(url, clock=clock, partitions=ONE_PARTITION, retention_ms=86_400_000)
+    # New stores differ in their default retention.
+    backend = await backends.connect(url, clock=clock, partitions=partitions, retention_ms=86_400_000)
     try:
-        transcript = Transcript(World(backend, clock), required)
+        transcript = Transcript(World(backend, clock))
+        player = Player(transcript, seed, partitions.flow, takes_turns=takes_turns)
+        reader = Reader(player)
         # Claims count as heartbeats by the real clock, in code that all stores share.
-        with patch.object(Presence, "notice"):
-            await transcript.run(steps)
-        report = await backend.maintenance.fsck()
-        assert not report.findings, report.findings
+        with pytest.MonkeyPatch.context() as monkeypatch:
+            monkeypatch.setattr(Presence, "notice", lambda *_: None)
+            if seed % 5 < 3:
+                bounds.lower(("valkey", "postgres", "frames", "readers", "timers"), monkeypatch.setattr)
+            for number in range(COMMANDS):
+                if number % 10 == 0 and seed % 3:  # stores write changes only while they are followed
+                    await reader.follow()
+                await player.act()
+                await reader.look()
+        transcript.note("fsck", {}, (await backend.maintenance.fsck()).findings)
         return transcript.lines
     finally:
         await backend.close()
 
 
-def _agree(store: str, steps: list[Step], required: tuple[str, ...]) -> None:
-    url = emptied(store, ONE_PARTITION)
-    expected = asyncio.run(_transcript("sqlite:///:memory:", steps, required))
-    seen = asyncio.run(_transcript(url, steps, required))
-    for number, (wanted, found) in enumerate(zip(expected, seen, strict=True)):
-        assert found == wanted, f"line {number}"
-
-
-@pytest.mark.parametrize("store", [store for store in OTHER_STORES if store not in SLOW_STORES])
-@settings(max_examples=EXAMPLES // 3)
-@given(steps=SCRIPTS, required=REQUIRED)
-def test_a_script_is_the_same_everywhere(store: str, steps: list[Step], required: tuple[str, ...]) -> None:
-    """Whatever commands come at whatever time: every reply, refusal and record is that of the rules."""
-    _agree(store, steps, required)
-
-
-@pytest.mark.parametrize("store", SLOW_STORES)
-@settings(max_examples=EXAMPLES // 8)
-@given(steps=SCRIPTS, required=REQUIRED)
-def test_a_script_is_the_same_on_many_nodes(store: str, steps: list[Step], required: tuple[str, ...]) -> None:
-    """The same holds on stores of many processes."""
-    if store.endswith("cluster"):
-        # Where others wait is known there a moment later.
-        steps = [_without_turns(step) for step in steps]
-    _agree(store, steps, required)
-
-
-def _without_turns(step: Step) -> Step:
-    fields = {name: value for name, value in step.fields.items() if name not in ("fairness_key", "weight")}
-    return msgspec.structs.replace(step, fields=fields)
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("store", OTHER_STORES)
+async def test_a_seed_is_the_same_everywhere(store: str, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FF_WAITPOINT_HMAC_SECRET", "s" * 32)
+    takes_turns = seed % 4 == 0 and not store.endswith("cluster")  # there, places are known a moment later
+    expected, seen = [await play(each, seed, takes_turns=takes_turns) for each in ("sqlite", store)]
+    assert expected[-1].reply == {"tuple": []}
+    for wanted, found in zip(expected, seen, strict=True):
+        assert not [*differences(wanted.reply, found.reply)], wanted[:3]

@@ -1,123 +1,88 @@
-"""What a client sees of a script, written down so that two stores can be compared.
+"""The replies and refusals of a store, in a form in which two stores can be compared.
 
-Identifiers that a store mints are replaced by numbers in the order of their appearance; cursors and event ids, which
-are opaque, are left out. Everything else, every reply, refusal with its details, record, history, frame and result,
-must be the same. Work is in one partition and on one route per script, where the order of claims is exact.
+Ids that a store mints become numbers in the order of their appearance. Opaque cursors and tokens are left out.
 """
 
 from __future__ import annotations
 
-import uuid
-from typing import Any, Final
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from flowfabric.contract.errors import Refused
-from flowfabric.contract.ids import ExecutionId, Lane, PartitionCounts
-from flowfabric.contract.lease import Lease, LeasesClaimed, LeaseTaken
-from flowfabric.contract.policies import RoutingRequirements
-from flowfabric.contract.stream import ATTEMPT_STARTED, FramesAppended
-from tests.conformance.scripts import Script, Step
-from tests.conformance.world import World
+from flowfabric.contract.lease import Lease
+from flowfabric.contract.stream import ATTEMPT_STARTED
+from tests.conformance.world import START_MS, World
 
-ONE_PARTITION: Final = PartitionCounts(flow=1, budget=1, quota=1)
 _MINTED: Final = ("lease_id", "attempt_id")
-_OPAQUE: Final = ("event_id", "next_cursor", "message")
-_FOR_A_WORKER: Final = ("no_capable_worker", "workers_busy")
-"""Which of these it is, and why, depends on heartbeats, which are written beside claims and by the real clock."""
+_LEFT_OUT: Final = ("event_id", "next_cursor", "longest_id")
+_TIED: Final = ("tags", "causes", "executions", "suspensions", "flows")
+"""Lists in which stores order entries of one millisecond, or of one count, in their own ways."""
 
 
-class Transcript(Script):
-    """Carries out a script and writes down all that can be seen."""
+class Line(NamedTuple):
+    at_ms: int
+    name: str
+    command: Any
+    reply: Any
 
-    def __init__(self, world: World, required: tuple[str, ...]) -> None:
-        super().__init__(world)
-        self.lines: list[Any] = []
-        self._required = required
-        self._created = 0
-        self._tokens: dict[str, str] = {}
 
-    async def run(self, steps: list[Step]) -> None:
-        """Carry out the script, looking at everything after every step."""
-        for step in steps:
-            self.world.clock.advance(abs(step.wait_ms))
-            if step.timers:
-                await self.world.advance(0)
-            await self._step(step)
-            for execution_id in self.executions:
-                await self._look(execution_id)
+class Transcript:
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.lines: list[Line] = []
+        self._numbers: dict[str, int] = {}
 
-    async def _step(self, step: Step) -> None:
-        subject, fields = self._arguments(step)
-        if step.name == "execution.create":
-            fields |= self._placed(fields)
+    async def call(self, name: str, subject: Lease | str | None = None, /, **fields: Any) -> Any:
+        """Call an operation and note its outcome. Return None if it is refused."""
         try:
-            reply = await self.world.call(step.name, subject, **fields)
+            reply = await self.world.call(name, subject, **fields)
         except Refused as refusal:
-            self._note_line(step.name, refusal.code, refusal.details)
-            return
-        self._note_line(step.name, type(reply).__name__, reply)
-        if step.name == "execution.create" and reply.execution_id not in self.executions:
-            self.executions.append(reply.execution_id)
-        leases: tuple[Lease, ...] = ()
-        if isinstance(reply, LeasesClaimed):
-            leases = reply.leases
-        elif isinstance(reply, LeaseTaken):
-            leases = (reply.lease,)
-        known = {lease.lease_id for lease in self.leases}
-        self.leases += [lease for lease in leases if lease.lease_id not in known]
-        if isinstance(subject, Lease) and isinstance(reply, FramesAppended):
-            self.sequences[f"{subject.execution_id} {subject.attempt_index}"] = reply.last_sequence
+            reply = refusal
+        self.note(name, (getattr(subject, "execution_id", subject), fields), reply)
+        return None if isinstance(reply, Refused) else reply
 
-    def _placed(self, fields: dict[str, Any]) -> dict[str, Any]:
-        """Give a create the next id of the script, and its one route."""
-        self._created += 1
-        minted = uuid.uuid5(uuid.NAMESPACE_OID, str(self._created))
-        execution_id = uuid.UUID(bytes=minted.bytes, version=4)
-        policy = msgspec.structs.replace(
-            fields["policy"], routing_requirements=RoutingRequirements(required_capabilities=self._required)
+    def note(self, name: str, command: Any, reply: Any) -> None:
+        plain = msgspec.to_builtins(reply, enc_hook=_plain)
+        self.lines.append(
+            Line(self.world.now_ms - START_MS, name, command, {type(reply).__name__: self._comparable(plain)})
         )
-        # What is due at one instant gets its places in any order.
-        takes_turns = fields.get("delay_until_ms") is None
-        return {
-            "fairness_key": fields.get("fairness_key") if takes_turns else None,
-            "weight": fields.get("weight") if takes_turns else None,
-            "execution_id": ExecutionId(f"{{fp:0}}:{execution_id}"),
-            "lane": Lane("default"),
-            "kind": "k",
-            "policy": policy,
-        }
 
-    async def _look(self, execution_id: ExecutionId) -> None:
-        """Write down everything there is to read about an execution."""
-        for name, more in (
-            ("execution.describe", {}),
-            ("execution.read_context", {}),
-            ("execution.read_result", {}),
-            ("attempt.list", {}),
-            ("lease.history", {}),
-            ("stream.read", {}),
-        ):
-            try:
-                seen = await self.world.call(name, execution_id, **more)
-            except Refused as refusal:
-                self._note_line(name, refusal.code, refusal.details)
-            else:
-                self._note_line(name, type(seen).__name__, seen)
-
-    def _note_line(self, name: str, outcome: str, what: Any) -> None:
-        self.lines.append((name, outcome, self._plain(msgspec.to_builtins(what))))
-
-    def _plain(self, value: Any, field: str = "") -> Any:
-        if field == "waiting" and isinstance(value, dict) and value["reason"] in _FOR_A_WORKER:
-            return "for a worker"
+    def _comparable(self, value: Any, field: str = "") -> Any:
         if isinstance(value, dict):
             if value.get("frame_type") == ATTEMPT_STARTED:
-                # Its payload tells the attempt's id, which the rest of the transcript does too.
-                value = {key: item for key, item in value.items() if key != "payload"}
-            return {key: self._plain(item, key) for key, item in value.items() if key not in _OPAQUE}
+                value = value | {"payload": None}  # it has the attempt's id
+            if "tag" in value:
+                value = value | {"execution_id": None}  # any of the latest millisecond
+            if "oldest_at_ms" in value and value.get("public_state") != "waiting":
+                value = value | {"oldest_at_ms": None}  # the first to be created, or to be eligible
+            return {key: self._comparable(item, key) for key, item in value.items() if key not in _LEFT_OUT}
         if isinstance(value, (list, tuple)):
-            return [self._plain(item, field) for item in value]
+            items = [self._comparable(item, field) for item in value]
+            return sorted(items, key=_as_text) if field in _TIED else items
         if field in _MINTED and isinstance(value, str):
-            return self._tokens.setdefault(value, f"{field} {len(self._tokens)}")
+            return self._numbers.setdefault(value, len(self._numbers))
         return value
+
+
+def _as_text(value: Any) -> bytes:
+    return msgspec.json.encode(value, order="sorted")
+
+
+def _plain(value: Refused | msgspec.Raw) -> Any:
+    return {"code": value.code, **value.details} if isinstance(value, Refused) else bytes(value).decode()
+
+
+def differences(wanted: Any, found: Any, path: str = "") -> Iterator[tuple[str, Any, Any]]:
+    """Yield each place at which two replies differ, with both values."""
+    if wanted == found:
+        return
+    if isinstance(wanted, dict) and isinstance(found, dict) and wanted.keys() == found.keys():
+        for key in wanted:
+            yield from differences(wanted[key], found[key], f"{path}/{key}")
+    elif isinstance(wanted, list) and isinstance(found, list) and len(wanted) == len(found):
+        for at, pair in enumerate(zip(wanted, found, strict=True)):
+            yield from differences(*pair, f"{path}/{at}")
+    else:
+        yield path, wanted, found
