@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -21,7 +22,9 @@ from flowfabric.provision.postgres import MAKER, find_binaries
 from flowfabric.provision.valkey import ValkeyServer
 from tests.backends.working import claim, create_many
 from tests.cli.running import APP, answer, environment, flowfabric
+from tests.postgres import session as postgres
 from tests.postgres.session import own_database
+from tests.valkey import session as valkey
 
 Lost = tuple[str, Path, Callable[[], str]]
 """A store's URL, where its backup goes, and a function that makes the backup and returns the URL of the next store."""
@@ -149,3 +152,48 @@ def test_no_backup_changes_nothing(tmp_path: Path) -> None:
         done = flowfabric("admin", "restore", tmp_path / "text", "--store", f"sqlite:///{tmp_path}/{name}")
         assert done.returncode == 2 and said in done.stderr
     assert sorted(each.name for each in tmp_path.iterdir()) == ["old.db-wal", "text"]
+
+
+async def delay_some(url: str, count: int) -> None:
+    backend = await backends.connect(url)
+    try:
+        for _ in range(count):
+            await backend.execution.create(ExecutionCreate(kind=Kind("k"), delay_until_ms=4 * 10**12))
+        await backend.timers.read_due(1)  # it waits until the hints are written
+    finally:
+        await backend.close()
+
+
+def test_a_cluster_needs_the_dump_of_each_primary(tmp_path: Path) -> None:
+    cluster = valkey.empty_cluster()
+    asyncio.run(delay_some(cluster.url, 150))
+    dumps = []
+    for node in cluster.primaries():
+        node.call("SAVE")
+        dump = shutil.move(node.folder / "dump.rdb", tmp_path / f"{node.port}.rdb")
+        dumps.insert(0 if node.call("KEYS", "{w}:meta") else len(dumps), dump)
+    for some, status, text in (
+        (dumps, 0, "restored 150 runs"),
+        (dumps[:-1], 1, "are in none of the backups"),
+        (dumps[1:], 2, "holds no FlowFabric store"),
+    ):
+        done = flowfabric("admin", "restore", *some, "--store", valkey.empty_node().url)
+        assert (done.returncode, text in done.stdout + done.stderr) == (status, True), done
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        "postgresql:///{name}?host={host}&port={port}&user={user}&password={password}",
+        "postgres://?database={name}&host={host}&port={port}&user={user}&password={password}",
+        "postgresql://{user}:{password}@{host}/{name}?port={port}&options=-c%20work_mem%3D8MB&pool_size=2",
+    ],
+)
+def test_a_backup_takes_any_url_of_its_store(form: str, tmp_path: Path) -> None:
+    """The URL of a Unix socket has no host either."""
+    at = urlsplit(postgres.empty_node().url)
+    url = form.format(
+        name=at.path[1:], host=at.hostname, port=at.port, user=at.username, password=at.password
+    )
+    answer("migrate", "--store", url)
+    assert answer("admin", "backup", tmp_path / "dump", "--store", url, variables=path_of_programs())["bytes"]

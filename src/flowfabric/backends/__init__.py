@@ -226,29 +226,30 @@ async def restore(
     copies: Sequence[str],
     program: str = "",
     progress: Callable[[int, int], None] | None = None,
-) -> None:
+) -> int:
     """Fill a store that does not exist from its backup; nothing is ever replaced.
 
     copies: the backup's file; for Valkey the URLs of running servers that have loaded one each.
     program: `pg_restore`, for Postgres.
+    Returns how many partitions of a Valkey cluster had runs and are in none of the copies.
     Raises: Misuse when there is a store already or the copies hold none, Corrupt, Unavailable.
     """
     kind = kind_of(url)
     if kind == VALKEY:
         from flowfabric.backends.valkey.restoring import restore as restore_valkey
 
-        await restore_valkey(url, copies, progress=progress)
-        return
+        return await restore_valkey(url, copies, progress=progress)
     if len(copies) != 1:
         raise Misuse("the backup of this store is one file")
     if kind == POSTGRES:
         from flowfabric.backends.postgres.backups import restore as restore_postgres
 
         await restore_postgres(url, Path(copies[0]), program)
-        return
+        return 0
     from flowfabric.backends.sqlite.restoring import restore as restore_sqlite
 
     await asyncio.to_thread(restore_sqlite, url, Path(copies[0]), progress=progress)
+    return 0
 
 
 async def copy(

@@ -45,6 +45,8 @@ class RestoreSummary(msgspec.Struct, frozen=True, kw_only=True):
     """Under way when the backup was made: they run again."""
     unfinished: int = 0
     """Includes `running`; some may have finished after the backup, and do so once more."""
+    missing_partitions: int = 0
+    """Partitions of a Valkey cluster that had runs and are in none of the backups."""
 
 
 async def restore(
@@ -70,11 +72,11 @@ async def restore(
     for source in sources:
         if not source.exists():
             raise Misuse(f"there is no {source}", next="name the backup's file")
-    progress = show_progress("restored")
+    progress, missing = show_progress("restored"), 0
     match kind_of(url):
         case "valkey":
             async with _load_backups(sources) as copies:
-                await backends.restore(url, copies=copies, progress=progress)
+                missing = await backends.restore(url, copies=copies, progress=progress)
         case "postgres":
             await backends.restore(
                 url, copies=[str(each.absolute()) for each in sources], program=postgres_program("pg_restore")
@@ -83,18 +85,24 @@ async def restore(
             await backends.restore(url, copies=[str(each.absolute()) for each in sources], progress=progress)
     is_older = await backends.is_older(url)
     found = RestoreSummary(store=public_url(url), is_older=True) if is_older else await _look(url)
+    status = 1 if found.findings or missing else 0
     if session.as_json:
-        output.document(found)
-        return 1 if found.findings else 0
+        output.document(msgspec.structs.replace(found, missing_partitions=missing))
+        return status
+    if missing:
+        output.line(f"missing: the runs of at least {missing} partitions are in none of the backups")
+        output.note(
+            "next: if a primary's dump was left out, run FLUSHDB on each primary and restore all dumps"
+        )
     if is_older:
         output.line(f"{found.store}: restored as it was, a store of an earlier FlowFabric")
         output.note("next: start that version, or upgrade the store with `flowfabric migrate`")
-        return 0
+        return status
     output.line(f"{found.store}: restored {found.executions} runs")
     _show_consequences(found)
     if found.findings:
         output.note("next: `flowfabric admin fsck --repair`, before servers and workers start")
-    return 1 if found.findings else 0
+    return status
 
 
 def _show_consequences(found: RestoreSummary) -> None:

@@ -12,6 +12,7 @@ from typing import Final
 from flowfabric.backends import copies
 from flowfabric.backends.postgres import opening
 from flowfabric.backends.postgres.connecting import Where
+from flowfabric.backends.postgres.url_options import WHEN_CONNECTING
 from flowfabric.contract.backend import BackupReport
 from flowfabric.contract.errors import Misuse
 
@@ -113,8 +114,9 @@ def _connection(where: Where) -> tuple[str, dict[str, str]]:
     password = where.password or options.pop("password", urllib.parse.unquote(password))
     if "database" in options:
         options["dbname"] = options.pop("database")
+    options |= {name: value for name, value in where.settings if name in WHEN_CONNECTING}
     if where.trusts_system:
         options["sslrootcert"] = "system"
     query = urllib.parse.urlencode(options, quote_via=urllib.parse.quote)
-    address = urllib.parse.urlunsplit(("postgresql", f"{user}{at}{hosts}", parts.path, query, ""))
+    address = f"postgresql://{user}{at}{hosts}{parts.path}?{query}"  # the slashes stay without a host
     return address, {"PGPASSWORD": password} if password else {}

@@ -79,10 +79,11 @@ async def look_at_older(url: str) -> EarlierStore | None:
 
 async def restore(
     url: str, copies: Sequence[str], *, progress: Callable[[int, int], None] | None = None
-) -> None:
+) -> int:
     """Copy a store from the servers at the URLs `copies`, one for each primary it had, to an empty one.
 
     It may be repeated after a failure. Keys that are not FlowFabric's are left out.
+    Returns how many partitions had runs and are in none of the copies.
     Raises: Misuse when there is a store already, or none in the copies; Unavailable.
     """
     target = opening.parse(url)
@@ -120,9 +121,17 @@ async def restore(
                 done += len(names)
                 if progress is not None:
                     progress(min(done, total - 1), total)
+        missing = await _count_missing(client)
         await _copy(described[0], client, [_META], replace=False)
         if progress is not None:
             progress(total, total)
+        return missing
+
+
+async def _count_missing(client: Client) -> int:
+    """Count the empty partitions that have a timer. No dump says how many primaries its cluster had."""
+    timed = [keys.Partition(int(each)) for each in await ask(client, ("ZRANGE", keys.DUE_HINTS, 0, -1))]
+    return sum([not await ask(client, ("EXISTS", each.all), each.slot) for each in timed])
 
 
 async def _pages(source: Client) -> AsyncGenerator[list[bytes]]:
