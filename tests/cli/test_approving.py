@@ -106,6 +106,11 @@ def test_links(asking: Dev) -> None:
     assert (page.status_code, "Do you approve review?" in page.text) == (200, True)
     assert answer("link", run, "review", "--for", "anna", cwd=asking.folder)["url"] == made.stdout.strip()
     assert flowfabric("link", run, "--for", "", cwd=asking.folder).returncode == 2
+    assert (
+        "did you mean anna?" in flowfabric("link", run, "--for", "ana", "--revoke", cwd=asking.folder).stderr
+    )
+    assert answer("link", run, "--for", "anna", "--revoke", cwd=asking.folder)["remaining"] == []
+    assert not requests.get(made.stdout.strip(), timeout=20).ok
 
 
 def test_one_rejects(asking: Dev) -> None:

@@ -10,7 +10,7 @@ import msgspec
 import typer
 from msgspec.structs import replace
 
-from flowfabric.cli import output
+from flowfabric.cli import known, output
 from flowfabric.cli.command import Body, Session
 from flowfabric.cli.identify import resolve, short
 from flowfabric.cli.listing import LIMIT_DEFAULT, Kind, NamespaceName
@@ -167,8 +167,15 @@ async def link(
     waitpoint = await choose(client.stores, whole, key)
     if revoke:
         command = LinkRevoke(execution_id=whole, waitpoint_id=waitpoint.waitpoint_id, person=person)
-        await client.stores.suspension.revoke_link(command)
-        output.note(f"the links of {person} open nothing any more")
+        revoked = await client.stores.suspension.revoke_link(command)
+        if session.as_json:
+            output.document(revoked)
+            return
+        output.note(printable(f"any links of {person} open nothing any more"))
+        if others := revoked.remaining:
+            output.note(
+                printable(f"not revoked: the links of {', '.join(others)}{known.suggest(person, others)}")
+            )
         return
     expires_in_ms = milliseconds(until, "--expires") if until is not None else None
     made = await link_at(client.stores, whole, waitpoint, person, expires_in_ms)

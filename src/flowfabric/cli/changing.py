@@ -232,7 +232,7 @@ async def _change_matching(
         if dry_run or not matched:
             _show_matched(session, matched)
             return
-        if not typer.confirm(f"{_VERBS[action]} {matched:,} runs?"):
+        if not typer.confirm(f"{_VERBS[action]} {matched:,} runs?", err=True):
             output.note("nothing was changed")
             return
     changed, refused = await _change_all(session, command)

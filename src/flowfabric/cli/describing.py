@@ -24,6 +24,7 @@ from flowfabric.contract.execution import (
 )
 from flowfabric.contract.ids import DEFAULT_NAMESPACE
 from flowfabric.contract.limit import Held
+from flowfabric.contract.limits import TIMESTAMP_MAX_MS
 from flowfabric.contract.merged import parts_in
 from flowfabric.contract.paging import pages
 from flowfabric.contract.payloads import Payload
@@ -148,7 +149,7 @@ def _facts(
         ("ended", _at(snapshot.completed_at_ms, now_ms)),
         ("not before", _at(snapshot.not_before_ms, now_ms)),
         ("deadline", _at(snapshot.deadline_at_ms, now_ms)),
-        ("kept until", _at(snapshot.retention_due_at_ms, now_ms)),
+        ("kept until", _kept_until(snapshot.retention_due_at_ms, now_ms)),
         ("worker", _holder(snapshot, now_ms)),
         ("counts", f"{snapshot.replay_count} reruns" if is_flow else _counts(snapshot)),
         ("policy", _policy(snapshot)),
@@ -251,6 +252,10 @@ def _progress(snapshot: ExecutionSnapshot, now_ms: int) -> str:
 
 def _at(ms: int | None, now_ms: int) -> str:
     return "" if ms is None else f"{output.instant(ms)}  ({output.ago(ms, now_ms)})"
+
+
+def _kept_until(ms: int | None, now_ms: int) -> str:
+    return "after the end of its workflow or caller" if ms == TIMESTAMP_MAX_MS else _at(ms, now_ms)
 
 
 def _holder(snapshot: ExecutionSnapshot, now_ms: int) -> str:

@@ -94,7 +94,12 @@ class _Cursor:
         if text is None:
             return
         ended, *latest = ["0", f"{self._root}={text}"] if self._is_alone else text.split("~")
-        if not (ended.isascii() and ended.isdecimal() and all(_ENTRY.fullmatch(each) for each in latest)):
+        if not (
+            ended.isascii()
+            and ended.isdecimal()
+            and len(ended) < 20
+            and all(_ENTRY.fullmatch(each) for each in latest)
+        ):
             raise InvalidOffset(cursor=ids.clip(text))
         self._ended_ms = int(ended)
         self._latest = dict(each.split("=") for each in latest)

@@ -13,7 +13,9 @@ async def test_revoked_links_open_nothing(world: World) -> None:
     about = {"waitpoint_id": made.waitpoint_id, "person": "anna"}
     links = [*made.links, await world.suspension.create_link(lease.execution_id, **about)]
     own, bens, later = (link.url.partition("=")[2] for link in links)
-    await world.suspension.revoke_link(lease.execution_id, **about)
+    for person, remaining in (("ana", {"anna", "ben"}), ("Anna", {"ben"})):
+        revoked = await world.suspension.revoke_link(lease.execution_id, **about | {"person": person})
+        assert set(revoked.remaining) == remaining
     await world.suspension.create_link(lease.execution_id, **about | {"person": "ben"})
     for code in (own, later):
         await world.refused(InvalidToken, world.suspension.use_link(code=code, decision="approved"))

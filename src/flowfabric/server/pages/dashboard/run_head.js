@@ -86,7 +86,8 @@ export function more(run) {
       ["Requires", run.required_capabilities.join(", ")],
       ["Trace", run.traceparent && h("code", run.traceparent)],
       ["Changed by", may("audit") && seesAll() && h("a", { href: to("audit", "", { about: run.execution_id }) }, "See the audit log")],
-      ["Removed", run.retention_due_at_ms && ago(run.retention_due_at_ms)],
+      ["Removed", run.retention_due_at_ms >= Date.UTC(9999) ? "After the end of its workflow or caller"
+        : run.retention_due_at_ms && ago(run.retention_due_at_ms)],
     ]),
     block("Policy", run.policy));
 }
