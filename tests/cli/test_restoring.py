@@ -51,7 +51,8 @@ def save(server: ValkeyServer) -> None:
 def lost(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Lost]:
     """A store of each kind."""
     if request.param == "sqlite":
-        url, copy = f"sqlite:///{tmp_path}/work.db", tmp_path / "copy.db"
+        url, copy = f"sqlite:///{tmp_path}/link.db", tmp_path / "copy.db"
+        (tmp_path / "link.db").symlink_to("work.db")
 
         def lose() -> str:
             answer("admin", "backup", copy, "--store", url)

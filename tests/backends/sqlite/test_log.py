@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -17,9 +19,10 @@ MIB = 1024 * 1024
 
 
 async def test_the_log_stays_bounded(tmp_path: Path) -> None:
-    """Writing many times the bound leaves a log below it."""
+    """Writing many times the bound leaves a log below it, also if the URL names a link to the file."""
     path = tmp_path / "store.db"
-    log = path.with_name("store.db-wal")
+    path.symlink_to("real.db")
+    log = path.with_name("real.db-wal")
     async with opened(path) as store:
         largest = 0
         for _ in range(60):
@@ -94,6 +97,21 @@ async def test_an_idle_store_has_an_empty_log(tmp_path: Path) -> None:
         await create_many(store, 100)
         before = path.stat().st_size
         await until(lambda: path.stat().st_size != before)
+
+
+async def test_a_crash_in_a_checkpoint_is_no_damage(tmp_path: Path) -> None:
+    """The file alone is torn then. Its log lies beside it, and not beside a link to it."""
+    path, crashed, link = (tmp_path / name for name in ("store.db", "crashed.db", "link.db"))
+    async with opened(path):
+        pass
+    with closing(sqlite3.connect(path)) as connection:
+        connection.execute("CREATE TABLE grown AS SELECT zeroblob(100000)")
+        shutil.copy(f"{path}-wal", f"{crashed}-wal")
+        size = path.stat().st_size
+    crashed.write_bytes(path.read_bytes()[:size])
+    link.symlink_to(crashed)
+    async with opened(link) as store:
+        assert not (await store.maintenance.fsck()).findings
 
 
 def _payload(size: int):

@@ -11,9 +11,11 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
+from flowfabric import backends
 from flowfabric.backends import ManualClock, connect
-from flowfabric.backends.sqlite import opening
+from flowfabric.backends.sqlite import disk, opening
 from flowfabric.backends.sqlite.backend import SqliteBackend
 from flowfabric.contract.errors import Corrupt, FlowFabricError, Misuse, Unavailable
 from flowfabric.contract.execution import ExecutionReadState
@@ -237,17 +239,22 @@ async def test_time_never_goes_back(tmp_path: Path) -> None:
         assert not (await store.maintenance.fsck()).findings
 
 
-def test_network_file_systems_are_recognised() -> None:
-    """The file system of a folder is that of the longest mount point above it."""
-    mounts = (
+async def test_mounts_that_lose_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The longest mount point counts. A file that is one itself has its log on another disk."""
+    monkeypatch.setattr(disk, "MOUNTS", tmp_path / "mounts")
+    disk.MOUNTS.write_text(
         "22 1 254:0 / / rw - ext4 /dev/vda rw\n"
-        "40 22 0:50 / /mnt/far\\040away rw - nfs4 host:/x rw\n"
-        "41 40 0:51 / /mnt/far\\040away/near rw - tmpfs tmpfs rw\n"
+        f"40 22 0:50 / {tmp_path}/far\\040away rw - nfs4 host:/x rw\n"
+        f"41 40 0:51 / {tmp_path}/far\\040away/near rw - tmpfs tmpfs rw\n"
+        f"42 22 0:52 /work.db {tmp_path}/alone.db rw - ext4 /dev/vdb rw\n"
     )
-    assert opening.file_system_of(Path("/mnt/far away/deep"), mounts) == "nfs4"
-    assert opening.file_system_of(Path("/mnt/far away/near/x"), mounts) == "tmpfs"
-    assert opening.file_system_of(Path("/mnt/far"), mounts) == "ext4"
-    assert "nfs4" in opening.NETWORK
+    (tmp_path / "alone.db").touch()
+    with pytest.raises(Misuse, match="nfs4"):
+        await backends.connect(f"sqlite:///{tmp_path}/far away/deep/work.db")
+    for name, events in (("far away/near/work.db", []), ("far", []), ("alone.db", ["store_file_mounted"])):
+        with capture_logs() as logged:
+            await (await backends.connect(f"sqlite:///{tmp_path}/{name}")).close()
+        assert [each["event"] for each in logged] == events
 
 
 def test_the_header_names_the_application(tmp_path: Path) -> None:

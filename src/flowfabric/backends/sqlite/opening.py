@@ -10,9 +10,7 @@ from __future__ import annotations
 import errno
 import os
 import random
-import re
 import sqlite3
-import sys
 import threading
 import time
 from contextlib import closing
@@ -24,7 +22,7 @@ import msgspec
 
 from flowfabric.backends import assets, holders, migrations
 from flowfabric.backends.migrations import EarlierStore
-from flowfabric.backends.sqlite import faults
+from flowfabric.backends.sqlite import disk, faults
 from flowfabric.backends.sqlite.rows import decode_record
 from flowfabric.backends.upgraded import tell_upgraded
 from flowfabric.backends.urls import file_name
@@ -38,7 +36,6 @@ PACKAGE: Final = "flowfabric.backends.sqlite"
 MIGRATIONS: Final = migrations.read(PACKAGE, "sql/migrations")
 MIGRATED_PER_SECOND: Final = 20_000
 BUSY_PATIENCE_S: Final = 5.0
-ROOM_BYTES_MIN: Final = 1024 * 1024
 QUICK_CHECK_BYTES_MAX: Final = 16 * 1024 * 1024
 """Up to this size a file is looked through when it is opened, which takes some milliseconds."""
 
@@ -51,10 +48,6 @@ _SETTLED_NS: Final = 100_000_000
 """Within one tick of the file system's clock a file may be written to twice."""
 _MAGIC: Final = b"SQLite format 3\x00"
 _HEADER_BYTES: Final = 100
-NETWORK: Final = frozenset(
-    {"nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "afs", "ceph", "glusterfs", "lustre", "beegfs", "ncpfs"}
-    | {"fuse.sshfs", "fuse.glusterfs", "fuse.ceph", "fuse.s3fs", "fuse.rclone", "fuse.gcsfuse", "fuse.davfs"}
-)
 _SCHEME: Final = "sqlite:///"
 _MEMORY: Final = ":memory:"
 _MODE_WAL: Final = "wal"
@@ -74,7 +67,12 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def wal_path(self) -> Path | None:
         """The write-ahead log beside the file."""
-        return None if self.path is None else self.path.with_name(self.path.name + "-wal")
+        return None if self.path is None else _log_path(self.path)
+
+
+def _log_path(path: Path) -> Path:
+    """SQLite follows a link, and keeps the log beside the file itself."""
+    return Path(f"{os.path.realpath(path)}-wal")
 
 
 def statement(name: str) -> str:
@@ -108,7 +106,7 @@ def hold(target: Target) -> tuple[int, int] | None:
     with _open_lock:
         key = identity(path)
         if key is None or key not in _open_here:
-            _refuse_network(path)
+            disk.check_mount(path)
             fresh = _inspect_at_rest(path)
             if fresh:
                 _create(path)
@@ -162,57 +160,6 @@ def _create(path: Path) -> None:
         raise Unavailable(f"cannot create {path}: {error.strerror}", next=step) from error
 
 
-def check_room(path: Path) -> None:
-    """Refuse a disk that is full for this user, and a file that it may not write to.
-
-    Raises: Unavailable.
-    """
-    if not os.access(path, os.W_OK):
-        raise Unavailable("the store's file cannot be written to", next=faults.RIGHTS_STEP)
-    if not hasattr(os, "statvfs"):
-        return
-    found = os.statvfs(path.parent)
-    # Some of a disk is kept for root.
-    free_bytes = (found.f_bfree if os.geteuid() == 0 else found.f_bavail) * found.f_frsize
-    if free_bytes < ROOM_BYTES_MIN:
-        raise Unavailable(
-            f"the disk that holds the store is full: {free_bytes} bytes are free", next=faults.DISK_STEP
-        )
-
-
-def _refuse_network(path: Path) -> None:
-    """Refuse network file systems, where neither locks nor shared memory can be trusted (Linux; else skipped)."""
-    if not sys.platform.startswith("linux"):
-        return
-    folder = path.resolve().parent
-    while not folder.exists():
-        folder = folder.parent
-    try:
-        mounts = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        return
-    kind = file_system_of(folder, mounts)
-    if kind in NETWORK:
-        raise Misuse(
-            f"{path} is on a network file system ({kind}), where SQLite loses data: put the store on a local disk",
-            file_system=kind,
-        )
-
-
-def file_system_of(folder: Path, mounts: str) -> str:
-    """Return the kind of file system a folder is on, given the text of `/proc/self/mountinfo`."""
-    best, kind = "", ""
-    for line in mounts.splitlines():
-        before, _, after = line.partition(" - ")
-        fields = before.split(" ")
-        if len(fields) < 5 or not after:
-            continue
-        point = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), fields[4])
-        if len(point) >= len(best) and folder.is_relative_to(point):
-            best, kind = point, after.split(" ")[0]
-    return kind
-
-
 def _inspect_at_rest(path: Path) -> bool:
     """Inspect a file; that it is damaged counts only if nobody has written to it meanwhile."""
     deadline = time.monotonic() + BUSY_PATIENCE_S
@@ -238,7 +185,7 @@ def _write_stamp(path: Path) -> tuple[int, int, int]:
 
 def _log_bytes(path: Path) -> int:
     try:
-        return path.with_name(path.name + "-wal").stat().st_size
+        return _log_path(path).stat().st_size
     except FileNotFoundError:
         return 0
 

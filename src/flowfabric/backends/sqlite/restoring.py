@@ -37,7 +37,7 @@ def restore(url: str, source: Path, *, progress: Callable[[int, int], None] | No
     path = opening.parse_url(url).path
     if path is None:
         raise Misuse("a store in memory cannot be restored", next="name a file: --store sqlite:///work.db")
-    _copy(source, path, progress, is_restored=True)
+    _copy(source, path.resolve(), progress, is_restored=True)  # a link may have outlived the store
 
 
 def _copy(
