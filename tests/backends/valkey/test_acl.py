@@ -22,6 +22,7 @@ from flowfabric.backends.valkey.store import open_store
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.execution import ExecutionCreate
 from flowfabric.contract.ids import Kind, PartitionCounts
+from flowfabric.contract.limits import FAIRNESS_KEYS_MAX
 from flowfabric.contract.policies import ExecutionPolicy, KindDefaults, StreamPolicy
 from flowfabric.contract.states import FrameMode
 from tests.backends.valkey.wire.servers import Cluster, Line, Server
@@ -247,4 +248,26 @@ async def test_a_right_that_is_missing_for_a_while_is_an_outage(empty_node) -> N
             await backend.execution.create(command)
     finally:
         empty_node.call("ACL", "SETUSER", "default", "+@all")
+        await backend.close()
+
+
+def test_functions_call_no_command_without_a_right(empty_node) -> None:
+    """Also on rare paths: a function that is denied a command stops there, and its earlier writes stay."""
+    commands = {name.decode() for name in empty_node.call("COMMAND", "LIST")} - {"incr"}  # an option of ZADD
+    files = Path(backends.__file__).parent.glob("valkey/lua/**/*.lua")
+    words = {word.lower() for file in files for word in re.findall(r"'([A-Z]+)'", file.read_text("utf-8"))}
+    assert {"hset"} < words & commands <= {right.partition("|")[0] for right in granted()}
+
+
+async def test_fairness_keys_past_their_limit(single: Server) -> None:
+    _users([single])
+    backend = await backends.connect(_limited(single.url), partitions=FEW)
+    try:
+        await backend.execution.create(ExecutionCreate(kind=Kind("k"), fairness_key="first"))
+        (line,) = single.call("KEYS", "{w}:place:*")
+        single.call("ZADD", line, *(number // 2 for number in range(2 * FAIRNESS_KEYS_MAX)))
+        await backend.execution.create(ExecutionCreate(kind=Kind("k"), fairness_key="one more"))
+        assert single.call("ZCARD", line) < 0.6 * FAIRNESS_KEYS_MAX
+        assert not (await backend.maintenance.fsck()).findings
+    finally:
         await backend.close()

@@ -119,7 +119,8 @@ local function keep_line(line)
   if line.is_new then
     redis.call('DEL', line.key)
   elseif line.grows and redis.call('ZCARD', line.key) > S.FAIRNESS_KEYS_MAX then
-    redis.call('ZREMRANGEBYRANK', line.key, 0, S.FAIRNESS_KEYS_MAX / 2)
+    -- The documented ACL has no ZREMRANGEBYRANK.
+    redis.call('ZREM', line.key, unpack(redis.call('ZRANGE', line.key, 0, S.FAIRNESS_KEYS_MAX / 2)))
   end
   local entries = { line.front, '' }
   for name, at in pairs(line.given) do
