@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from urllib.parse import urlsplit
 
+import psycopg
 import pytest
 
 from flowfabric import backends
@@ -104,6 +105,15 @@ async def follow(url: str, after: str | None, creates: int) -> ChangePage:
         await backend.close()
 
 
+def describe_functions(url: str) -> list[tuple]:
+    """Return the rights and settings of a store's functions. Many run as their owner."""
+    with psycopg.connect(url) as connection:
+        return connection.execute(
+            "SELECT proname, has_function_privilege('public', oid, 'EXECUTE'), prosecdef, proconfig FROM pg_proc "
+            "WHERE pronamespace = 'ff'::regnamespace ORDER BY 1"
+        ).fetchall()
+
+
 def test_restored_work_goes_on(lost: Lost, tmp_path: Path) -> None:
     """What was running at the backup is named and runs again, what waited runs, and what came later is gone."""
     url, backup, lose = lost
@@ -122,6 +132,8 @@ def test_restored_work_goes_on(lost: Lost, tmp_path: Path) -> None:
     assert (found["executions"], found["findings"], found["unfinished"]) == (2, 0, 2)
     assert (found["running"], found["newest_id"]) == ([held], made[1])
     assert again.returncode == 2 and "nothing is replaced" in again.stderr
+    if url.startswith("postgres"):
+        assert describe_functions(next_url) == describe_functions(url)
     assert cursor is None or asyncio.run(follow(next_url, cursor, 9)).trimmed
     (tmp_path / "app.py").write_text(APP, encoding="utf-8")
     worker = subprocess.Popen(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from flowfabric.cli import target
@@ -40,8 +41,9 @@ def postgres_program(name: str) -> str:
     """Return the path of one of Postgres's programs. Raises: `Misuse` when it is not installed."""
     from flowfabric.provision.postgres import MAKER, find_binaries
 
-    # The PATH may have links to some of the programs only.
-    found = shutil.which(name) or shutil.which(name, path=str((find_binaries() / MAKER).resolve().parent))
+    found = shutil.which(name)
+    with suppress(Misuse):  # the PATH may have links to only some programs of a server, if there is one
+        found = found or shutil.which(name, path=str((find_binaries() / MAKER).resolve().parent))
     if found is None:
         raise Misuse(
             f"there is no {name} on this machine", next="install the package postgresql-client of your system"

@@ -12,9 +12,10 @@ from typing import Final
 from flowfabric.backends import copies
 from flowfabric.backends.postgres import opening
 from flowfabric.backends.postgres.connecting import Where
+from flowfabric.backends.postgres.driver import ERRORS
 from flowfabric.backends.postgres.url_options import WHEN_CONNECTING
 from flowfabric.contract.backend import BackupReport
-from flowfabric.contract.errors import Misuse
+from flowfabric.contract.errors import Misuse, Unavailable
 
 LINES_SHOWN: Final = 5
 
@@ -74,6 +75,23 @@ async def restore(url: str, dump: Path, program: str) -> None:
             f"{dump} was restored, but holds no store in the schema {target.schema}",
             next="name the schema that was dumped in the URL: ?schema=NAME",
         )
+    await _close_functions(target)
+
+
+async def _close_functions(target: opening.Target) -> None:
+    """Postgres lets every role call a restored function, and these run with their owner's rights."""
+    statement = f"REVOKE ALL ON ALL FUNCTIONS IN SCHEMA {target.schema} FROM PUBLIC"
+    try:
+        connection = await opening.connect(target.where)
+        try:
+            await connection.execute(statement)
+        finally:
+            connection.terminate()
+    except (*ERRORS, Unavailable) as error:
+        raise Unavailable(
+            f"the store is restored, but every role may still call its functions: {error}",
+            next=f"run {statement}",
+        ) from error
 
 
 async def _is_missing(url: str) -> bool:
