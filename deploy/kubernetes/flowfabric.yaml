@@ -1,6 +1,8 @@
 # Servers and workers on a Postgres that is there already: `kubectl apply -n flowfabric -f flowfabric.yaml`.
 # Change the image, the host of the store, and the app's path. Make the secrets first:
-#   kubectl create -n flowfabric secret generic flowfabric --from-file=store-password --from-file=token
+#   flowfabric token new workers --allow read+work --file token >worker-token
+#   flowfabric token new admin --allow read+submit+approve+operate --file token
+#   kubectl create -n flowfabric secret generic flowfabric --from-file=store-password,token,worker-token
 # A new password or token is read from there by itself, about a minute after the secret has changed.
 # Approval links and callbacks also take FF_WAITPOINT_HMAC_SECRET and FF_PUBLIC_URL at the servers.
 apiVersion: apps/v1
@@ -123,7 +125,7 @@ spec:
             - { name: scratch, mountPath: /tmp }
       volumes:
         - name: secrets
-          # Tasks get no password of the store.
-          secret: { secretName: flowfabric, defaultMode: 0440, items: [{ key: token, path: token }] }
+          # Tasks get neither the password of the store nor the list of all tokens.
+          secret: { secretName: flowfabric, defaultMode: 0440, items: [{ key: worker-token, path: token }] }
         - name: scratch
           emptyDir: {}

@@ -1,5 +1,5 @@
 # Has the Prometheus operator scrape the servers, by a token that may only read:
-#   flowfabric token new metrics --allow read --file token      # the file of the secret `flowfabric`
+#   flowfabric token new metrics --allow read --file token      # then update the secret `flowfabric`
 #   kubectl create -n flowfabric secret generic flowfabric-metrics --from-literal=token=SECRET_SHOWN_BY_IT
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor

@@ -16,11 +16,13 @@ import yaml
 
 from flowfabric.cli import root
 from flowfabric.client.durations import milliseconds
-from flowfabric.client.tokens import TOKEN_FILE_VARIABLE
+from flowfabric.client.tokens import TOKEN_FILE_VARIABLE, Token
 from flowfabric.server import run
 from flowfabric.server.run import running
 from flowfabric.server.settings import SHUTDOWN_DELAY_S, ServerSettings
+from flowfabric.server.tokens import digest_of
 from flowfabric.worker import entry, heartbeat, runtime
+from tests.cli.running import flowfabric
 from tests.deploy.test_deploy import DEPLOY, SELECTOR, known
 
 ROOT = DEPLOY.parent
@@ -90,6 +92,19 @@ def test_each_process_starts_as_described(process: Process, tmp_path: Path) -> N
     else:
         assert set(environment) == {"FLOWFABRIC_URL", TOKEN_FILE_VARIABLE}
         assert process.stops_within_s >= sum(WORKER_STOPS_S)
+
+
+def test_the_secrets_of_kubernetes_serve_both_sides(tmp_path: Path) -> None:
+    """A server's file lists all tokens, and a worker's holds one secret."""
+    texts = [(DEPLOY / "kubernetes" / name).read_text() for name in ("flowfabric.yaml", "monitoring.yaml")]
+    for command, output in re.findall(r"#   flowfabric (token [^#>\n]+)>?([\w-]*)", "".join(texts)):
+        printed = tmp_path / (output or "terminal")
+        printed.write_text(flowfabric(*command.split(), cwd=tmp_path).stdout)
+        printed.chmod(0o440)
+    (key,) = re.findall(r"key: (\S+), path: token", texts[0])
+    secret = Token(tmp_path / key).header.removeprefix("Bearer ")
+    assert digest_of(secret).hex() in (tmp_path / "token").read_text()
+    assert len(ServerSettings.load({"FF_API_TOKEN_FILE": str(tmp_path / "token")}).tokens) == 3
 
 
 def test_the_image_has_what_it_copies() -> None:
