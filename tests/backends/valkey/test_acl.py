@@ -210,11 +210,24 @@ async def test_the_documented_rights_are_enough_and_used(single: Server, cluster
 async def test_the_library_may_be_loaded_by_somebody_else(single: Server) -> None:
     """A user who may not load functions is let in once another has, and told what is missing before."""
     _users([single])
-    single.call("ACL", "SETUSER", USER, "-function|load", "+function|list")
+    single.call("ACL", "SETUSER", USER, "-function|load")
     with pytest.raises(Misuse, match="FUNCTION LOAD"):
         await open_store(_limited(single.url), partitions=FEW)
     await (await open_store(single.url, partitions=FEW)).close()
     await (await open_store(_limited(single.url), partitions=FEW)).close()
+
+
+async def test_a_full_server_opens_with_the_documented_rights(single: Server) -> None:
+    """It refuses to load even a library that it has. A restarted worker must still open it, to make room."""
+    _users([single])
+    await (await open_store(_limited(single.url), partitions=FEW)).close()
+    single.call("CONFIG", "SET", "maxmemory", "1mb")
+    try:
+        store = await open_store(_limited(single.url), partitions=FEW)
+        await store.close()
+    finally:
+        single.call("CONFIG", "SET", "maxmemory", "0")
+    assert _denied([single]) == []
 
 
 async def test_nothing_else_is_reached(single: Server) -> None:

@@ -67,9 +67,10 @@ class Loader:
 
     async def _require(self, slot: int | None, server: str, refused: ServerError) -> None:
         """Accept that functions cannot be loaded, by this user or by a full server, if this library is there."""
-        found = await self._send(slot, ("FUNCTION", "LIST", "LIBRARYNAME", self._library.name))
-        (listed,) = found.get(server, [[]])
-        if not listed or isinstance(listed, ServerError):
+        # Every function refuses a call without keys. FUNCTION LIST would need a right of its own.
+        answers = await self._send(slot, ("FCALL", next(iter(self._library.names.values())), 0))
+        (answer,) = answers.get(server, [None])
+        if isinstance(answer, ServerError) and "Function not found" in answer.message:
             if refused.code == "OOM":
                 raise Unavailable(
                     f"{server} is out of memory (maxmemory) and cannot take the functions of this version",
