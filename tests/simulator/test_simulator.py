@@ -28,14 +28,6 @@ def simulate(*arguments: object, status: int = 0) -> str:
     return done.stdout
 
 
-def test_a_seed() -> None:
-    """The tests of copying and of equal histories play three other seeds.
-
-    `make simulate ARGS="--seed N"` shortens a failure.
-    """
-    assert ": ok" in simulate("--seed", 4)
-
-
 @pytest.mark.parametrize("part", range(3))
 def test_former_failures(part: int) -> None:
     assert simulate(*FAILURES[part::3]).count(": ok") == len(FAILURES[part::3])
@@ -50,7 +42,10 @@ def has_threads_and_children(seed: int) -> bool:
 
 
 def test_a_seed_has_one_history(tmp_path: Path) -> None:
-    """It is the same byte for byte in another interpreter and after another seed, with threads and children."""
+    """It is the same byte for byte in another interpreter and after another seed, with threads and children.
+
+    Both seeds are judged, too. `make simulate ARGS="--seed N"` shortens a failure.
+    """
     alone, second = tmp_path / "alone", tmp_path / "second"
     seed = next(each for each in itertools.count(2) if has_threads_and_children(each))
     simulate("--seed", seed, "--history", alone)

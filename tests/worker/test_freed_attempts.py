@@ -12,7 +12,7 @@ from flowfabric import App, Context, PermanentError, StepFailed, SyncContext
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.execution import ExecutionCancel
 from flowfabric.contract.states import PublicState
-from flowfabric.worker import Worker
+from flowfabric.worker import Worker, task_output
 from flowfabric.worker.attempt import CURRENT
 from tests.worker.rig import until
 
@@ -291,3 +291,26 @@ async def test_a_freed_attempt_takes_late_log_lines(rig, monkeypatch) -> None:
     assert ctx._run.log_lines is None
     ctx.log.warning("late line")
     assert ctx._run.log_lines is not None
+
+
+@app.task
+async def logs_before_its_wait(ctx: Context) -> None:
+    ctx.log.info("line")
+    if CURRENT.get().is_resumed:
+        leftovers.append(ctx._run.log_lines)
+        await asyncio.Event().wait()
+    await ctx.sleep("nap", "100ms")
+
+
+async def test_replayed_log_lines_outlast_a_freed_attempt(rig, monkeypatch) -> None:
+    """Their timer fires after a cancel, when the journal is gone that says which of them are new."""
+    monkeypatch.setattr(task_output, "STORED_EVERY_S", 3_600)
+    async with Worker(rig.stores, app):
+        run = await rig.submit(logs_before_its_wait)
+        await until(lambda: bool(leftovers))
+        (lines,) = leftovers
+        await rig.stores.execution.cancel(ExecutionCancel(execution_id=run))
+        await until(lambda: lines._run.steps is None)
+        assert [may_repeat for _, may_repeat in lines._lines] == [True]
+        await lines.store()
+        assert not lines._lines

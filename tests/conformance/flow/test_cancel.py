@@ -89,3 +89,15 @@ async def test_as_an_execution(world: World) -> None:
     assert (await states(world, created.flow_id))["b"] == "skipped"
     await world.execution.cancel(created.flow_id)
     assert await world.claim() == ()
+
+
+async def test_a_race_is_rerun_before_its_cancel_is_settled(world: World) -> None:
+    """It is wider than one decision. The former ends of its members do not cancel them again."""
+    names = [f"m{number}" for number in range(70)]
+    members = (*map(member, names), member("race", *names, need=1, is_flow=True))
+    flow = (await world.flow.create(flow_kind="f", members=members)).flow_id
+    await world.advance(0)
+    await world.execution.cancel(flow)
+    await world.execution.replay(flow)
+    await world.advance(0)
+    assert await states(world, flow) == dict.fromkeys(names, "waiting") | {"race": "waiting_children"}
