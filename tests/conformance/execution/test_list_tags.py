@@ -51,7 +51,7 @@ async def test_letter_case_is_that_of_all_alphabets(world: World) -> None:
 
 
 async def test_a_value_is_found_as_it_is_written(world: World) -> None:
-    """Postgres does not know the other case of every letter."""
+    """A database may not know the other case of every letter."""
     for value in ("İzmir", "Ștefan", "Ốc", "µm", "ﬁle", "Երևան"):
         await world.create(tags={"shop.city": value})
         for text in (value[:2], f"shop.city = {value}"):
