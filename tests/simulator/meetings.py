@@ -77,7 +77,8 @@ def _meetings(events: list[Event]) -> list[Event]:
             plan = [{"do": "gather", "name": "gather", "items": items}, {"do": "wait", "name": "wait"}]
             found.append(run | {"plan": plan})
         elif each.get("fault") == "payloads_missing":
-            plan = [stored, {"do": "sleep", "name": "sleep", "seconds": 1}]
+            # The first file of a run is never missing.
+            plan = [stored, stored | {"name": "more" * 30}, {"do": "sleep", "name": "sleep", "seconds": 1}]
             found += [run | {"kind": "simple", "plan": plan, "t": max(0, each["t"] - 1)}] * 5
         elif each.get("id") == "r3" and '"finally"' in json.dumps(each):
             plan = [{"do": "except", "name": "except", "items": [failing]}]
