@@ -289,3 +289,5 @@ def test_a_backlog_does_not_hide_runs_that_have_begun(
     asyncio.run(pile_up(load_app("backlog.py")))
     done = flowfabric("check", "after_backlog.py", "--store", url, "--newest", "2", "--json", cwd=tmp_path)
     assert (done.returncode, [place["runs"] for place in json.loads(done.stdout)["places"]]) == (1, [3, 1])
+    mistyped = flowfabric("check", "backlog.py", "--store", url, "--task", "rets", cwd=tmp_path)
+    assert "nothing is checked: the app has no task rets" in mistyped.stderr

@@ -101,8 +101,9 @@ async def test_what_everybody_writes_comes_live(
     assert [frame.at_ms for frame in again] == sorted(frame.at_ms for frame in frames)
     for number, frame in enumerate(frames):
         assert sorted(named(await read(run, frame.cursor))) == sorted(named(frames[number + 1 :]))
-    with pytest.raises(InvalidOffset):
-        await read(run, "1~nonsense")
+    for cursor in ("1~nonsense", "9" * 5_000 + frames[0].cursor):
+        with pytest.raises(InvalidOffset):
+            await read(run, cursor)
 
 
 async def test_the_log(client: Client) -> None:
