@@ -53,6 +53,11 @@ class Effects(Protocol):
         ...
 
 
+def lacks_function(answer: object) -> bool:
+    """Say whether a call was refused because its server does not have the library."""
+    return isinstance(answer, ServerError) and "Function not found" in answer.message
+
+
 def translate_error(error: ServerError) -> Exception:
     """Translate an error that the store answered with."""
     if error.code == "OOM":
@@ -244,7 +249,7 @@ class Calls:
         """
         answer = replies[at]
         if isinstance(answer, ServerError):
-            if "Function not found" in answer.message:
+            if lacks_function(answer):
                 return None
             raise translate_error(answer)
         if not isinstance(answer, list):

@@ -13,7 +13,7 @@ import asyncio
 from typing import Final
 
 from flowfabric.backends import reply
-from flowfabric.backends.valkey.calling import Calls, translate_error
+from flowfabric.backends.valkey.calling import Calls, lacks_function, translate_error
 from flowfabric.backends.valkey.keys import LIBRARIES
 from flowfabric.backends.valkey.library import Library
 from flowfabric.backends.valkey.wire import Answer, Client, Command, ServerError
@@ -70,7 +70,7 @@ class Loader:
         # Every function refuses a call without keys. FUNCTION LIST would need a right of its own.
         answers = await self._send(slot, ("FCALL", next(iter(self._library.names.values())), 0))
         (answer,) = answers.get(server, [None])
-        if isinstance(answer, ServerError) and "Function not found" in answer.message:
+        if lacks_function(answer):
             if refused.code == "OOM":
                 raise Unavailable(
                     f"{server} is out of memory (maxmemory) and cannot take the functions of this version",
