@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from flowfabric import backends
 from flowfabric.backends import ManualClock, connect
 from flowfabric.backends.sqlite import disk, opening
 from flowfabric.backends.sqlite.backend import SqliteBackend
@@ -250,10 +249,10 @@ async def test_mounts_that_lose_data(tmp_path: Path, monkeypatch: pytest.MonkeyP
     )
     (tmp_path / "alone.db").touch()
     with pytest.raises(Misuse, match="nfs4"):
-        await backends.connect(f"sqlite:///{tmp_path}/far away/deep/work.db")
+        await connect(f"sqlite:///{tmp_path}/far away/deep/work.db")
     for name, events in (("far away/near/work.db", []), ("far", []), ("alone.db", ["store_file_mounted"])):
         with capture_logs() as logged:
-            await (await backends.connect(f"sqlite:///{tmp_path}/{name}")).close()
+            await (await connect(f"sqlite:///{tmp_path}/{name}")).close()
         assert [each["event"] for each in logged] == events
 
 
