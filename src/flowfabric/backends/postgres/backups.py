@@ -17,6 +17,7 @@ from flowfabric.backends.postgres.url_options import WHEN_CONNECTING
 from flowfabric.contract.backend import BackupReport
 from flowfabric.contract.errors import Misuse, Unavailable
 
+_REVOKE: Final = "REVOKE ALL ON ALL FUNCTIONS IN SCHEMA {} FROM PUBLIC"
 LINES_SHOWN: Final = 5
 
 
@@ -73,14 +74,15 @@ async def restore(url: str, dump: Path, program: str) -> None:
     if await _is_missing(url):
         raise Misuse(
             f"{dump} was restored, but holds no store in the schema {target.schema}",
-            next="name the schema that was dumped in the URL: ?schema=NAME",
+            next="name the schema that was dumped in the URL: ?schema=NAME. Its functions are open to every role: "
+            f"run {_REVOKE.format('NAME')}",
         )
     await _close_functions(target)
 
 
 async def _close_functions(target: opening.Target) -> None:
     """Postgres lets every role call a restored function, and these run with their owner's rights."""
-    statement = f"REVOKE ALL ON ALL FUNCTIONS IN SCHEMA {target.schema} FROM PUBLIC"
+    statement = _REVOKE.format(target.schema)
     try:
         connection = await opening.connect(target.where)
         try:
