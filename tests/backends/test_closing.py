@@ -30,7 +30,7 @@ PATIENCE_S: Final = 15.0
 
 @pytest.mark.parametrize("name", STORES)
 async def test_every_call_ends(name: str, tmp_path: Path) -> None:
-    """Nobody waits for ever for an answer of a store that was closed."""
+    """No call waits for ever for a closed store, and no task or timer outlives the calls."""
     url = STORES[name](tmp_path, FEW)
     for ticks in TICKS:
         backend = await backends.connect(url)
@@ -42,6 +42,15 @@ async def test_every_call_ends(name: str, tmp_path: Path) -> None:
         done, left = await asyncio.wait(under_way, timeout=PATIENCE_S)
         assert not left, (ticks, left)
         assert all(isinstance(each.exception(), FlowFabricError | None) for each in done)
+        assert await _left_over() == [], ticks
+
+
+async def _left_over() -> list[object]:
+    """Return the loop's other tasks and its timers, after cancelled tasks had time to end."""
+    for _ in range(20):
+        await asyncio.sleep(0)
+    timers = [each for each in asyncio.get_running_loop()._scheduled if not each.cancelled()]
+    return [*asyncio.all_tasks() - {asyncio.current_task()}, *timers]
 
 
 async def _calls(backend: Backend, number: int) -> list[Callable[[], Awaitable[Any]]]:

@@ -16,8 +16,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Final
 
 import msgspec
 
@@ -118,6 +118,8 @@ class Hints:
         self._ahead_ms: float | None = None
         """The store's time minus this process's monotonic one, once it is known."""
         self._writes: Final[set[asyncio.Task[None]]] = set()
+        self._is_closing = False
+        """Calls that end from now on write at once: a timer would outlive the store."""
 
     # Taking and giving back ---------------------------------------------------------------------------------------
 
@@ -180,6 +182,9 @@ class Hints:
         if hint.is_shared and head is None:
             return
         self._given.append(_HintReturn(hint.rid, hint.partition, hold, head, depth))
+        if self._is_closing:
+            self._give_back_now()
+            return
         loop = asyncio.get_running_loop()
         at_s = loop.time() + (GIVE_BACK_EMPTY_AFTER_S if head is None else GIVE_BACK_AFTER_S)
         if self._give_back is None or at_s < self._give_back_at_s:
@@ -191,7 +196,7 @@ class Hints:
     def _give_back_now(self) -> None:
         self._give_back = None
         if self._given:
-            self._write(self._return_all())
+            self._write(self._return_all)
 
     async def _return_all(self) -> None:
         while self._given:
@@ -207,7 +212,7 @@ class Hints:
         """
         _add_offer(self._offers, (rid, partition.number), score, 1)
         if self._offering is None:
-            self._offering = self._write(self._offer_all())
+            self._offering = self._write(self._offer_all)
         offering = self._offering
         try:
             await asyncio.shield(offering)
@@ -301,7 +306,7 @@ class Hints:
         number = partition.number
         known = self._due_known.get(number)
         is_known = known is not None and known <= at_ms and self._is_ahead(known, DUE_KNOWN_MS)
-        if is_known or self._is_ahead(at_ms, DUE_FAR_MS):
+        if not self._is_closing and (is_known or self._is_ahead(at_ms, DUE_FAR_MS)):
             # There is time. But it has to be told: what is known may go away without this process hearing of it.
             _keep_earliest(self._later_dues, number, at_ms)
             if self._tell_later is None:
@@ -318,7 +323,7 @@ class Hints:
         for number, at_ms in dues.items():
             _keep_earliest(self._dues, number, at_ms)
         if self._due_offering is None:
-            self._due_offering = self._write(self._offer_dues())
+            self._due_offering = self._write(self._offer_dues)
 
     def _is_ahead(self, at_ms: int, by_ms: int) -> bool:
         """Say whether an instant is so far ahead, as far as this process knows the store's time."""
@@ -401,19 +406,20 @@ class Hints:
                 assert rid is not None, "no route was asked for"
                 _add_offer(self._late_offers, (rid, partition.number), int(score), 1)
 
-    def _write(self, work: Any) -> asyncio.Task[None]:
-        task = asyncio.create_task(self._quietly(work))
+    def _write(self, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
+        task = self._spawn(self._quietly(work))
         self._writes.add(task)
         task.add_done_callback(self._writes.discard)
         return task
 
-    async def _quietly(self, work: Any) -> None:
+    async def _quietly(self, work: Callable[[], Awaitable[None]]) -> None:
         """Write a hint; what cannot be written now, or not any more since the store was closed, is for the watch."""
         with contextlib.suppress(Unavailable, Misuse):
-            await work
+            await work()
 
     async def close(self) -> None:
         """Give back what is held and write what is waiting, as far as the store answers soon."""
+        self._is_closing = True
         if self._give_back is not None:
             self._give_back.cancel()
             self._give_back_now()
@@ -421,10 +427,7 @@ class Hints:
             self._tell_later.cancel()
             self._tell_now()
         if self._writes:
-            _, late = await asyncio.wait(set(self._writes), timeout=CLOSE_WITHIN_S)
-            for task in late:
-                task.cancel()
-            await asyncio.gather(*late, return_exceptions=True)
+            await asyncio.wait(set(self._writes), timeout=CLOSE_WITHIN_S)  # the store cancels the rest
 
 
 def _keep_earliest(dues: dict[int, int], number: int, at_ms: int) -> None:
