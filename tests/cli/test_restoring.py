@@ -212,10 +212,12 @@ def test_a_backup_takes_any_url_of_its_store(form: str, tmp_path: Path) -> None:
     assert answer("admin", "backup", tmp_path / "dump", "--store", url, variables=path_of_programs())["bytes"]
 
 
-def test_a_restore_under_another_schema_names_its_open_functions(tmp_path: Path) -> None:
+def test_a_restore_under_another_schema_changes_nothing(tmp_path: Path) -> None:
     url, dump, variables = postgres.empty_node().url, tmp_path / "dump", path_of_programs()
     answer("migrate", "--store", url)
     answer("admin", "backup", dump, "--store", url, variables=variables)
     with own_database() as other:
         done = flowfabric("admin", "restore", dump, "--store", f"{other}?schema=x", variables=variables)
-    assert done.returncode == 2 and "run REVOKE ALL ON ALL FUNCTIONS IN SCHEMA NAME" in done.stderr
+        assert done.returncode == 2 and "?schema=ff" in done.stderr
+        with psycopg.connect(other) as connection:
+            assert connection.execute("SELECT to_regnamespace('ff')").fetchone() == (None,)

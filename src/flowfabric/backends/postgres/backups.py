@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import time
 import urllib.parse
 from pathlib import Path
@@ -17,7 +18,8 @@ from flowfabric.backends.postgres.url_options import WHEN_CONNECTING
 from flowfabric.contract.backend import BackupReport
 from flowfabric.contract.errors import Misuse, Unavailable
 
-_REVOKE: Final = "REVOKE ALL ON ALL FUNCTIONS IN SCHEMA {} FROM PUBLIC"
+_STORE: Final = re.compile(r"^\d+; \d+ \d+ TABLE ([a-z0-9_]+) function_set ", re.MULTILINE)
+"""The entry in a dump's table of contents that names the schema of a store."""
 LINES_SHOWN: Final = 5
 
 
@@ -31,15 +33,14 @@ async def dump(url: str, destination: Path, program: str) -> BackupReport:
     partial = copies.partial_name(destination)
     try:
         partial.touch(mode=0o600)
-        complaint = await _run(
+        await _run(
             program,
-            target.listener or target.where,
+            target,
             "--format=custom",
             f"--schema={target.schema}",
             f"--file={partial}",
+            failure=f"{target.public_url} was not copied",
         )
-        if complaint:
-            raise Misuse(f"{target.public_url} was not copied: {complaint}")
         size = copies.publish(partial, destination)
     finally:
         copies.remove(partial)
@@ -60,29 +61,23 @@ async def restore(url: str, dump: Path, program: str) -> None:
             next="restore into an empty database. If nothing in this store is wanted, stop every server and worker "
             f"that uses it, and run DROP SCHEMA {target.schema} CASCADE",
         )
-    complaint = await _run(
-        program,
-        target.listener or target.where,
-        "--single-transaction",
-        "--exit-on-error",
-        "--no-owner",
-        "--no-privileges",
-        str(dump),
-    )
-    if complaint:
-        raise Misuse(f"{dump} was not restored, and nothing was changed: {complaint}")
-    if await _is_missing(url):
+    failure = f"{dump} was not restored, and nothing was changed"
+    schemas: list[str] = _STORE.findall(await _run(program, target, "--list", str(dump), failure=failure))
+    if target.schema not in schemas:
         raise Misuse(
-            f"{dump} was restored, but holds no store in the schema {target.schema}",
-            next="name the schema that was dumped in the URL: ?schema=NAME. Its functions are open to every role: "
-            f"run {_REVOKE.format('NAME')}",
+            f"{failure}: it holds no store in the schema {target.schema}",
+            next=f"name its schema in the URL: ?schema={schemas[0]}"
+            if schemas
+            else "name a file that flowfabric admin backup wrote",
         )
-    await _close_functions(target)
+    options = ("--single-transaction", "--exit-on-error", "--no-owner", "--no-privileges")
+    await _run(program, target, *options, str(dump), failure=failure)
+    await _close_functions(target, schemas)
 
 
-async def _close_functions(target: opening.Target) -> None:
+async def _close_functions(target: opening.Target, schemas: list[str]) -> None:
     """Postgres lets every role call a restored function, and these run with their owner's rights."""
-    statement = _REVOKE.format(target.schema)
+    statement = f"REVOKE ALL ON ALL FUNCTIONS IN SCHEMA {', '.join(schemas)} FROM PUBLIC"
     try:
         connection = await opening.connect(target.where)
         try:
@@ -100,9 +95,9 @@ async def _is_missing(url: str) -> bool:
     return (await opening.migrate_store(url, plan_only=True, partitions=None, grant=())).is_new
 
 
-async def _run(program: str, where: Where, *words: str) -> str:
-    """Run a program on a database; return its error output when it fails, else nothing."""
-    address, secrets = _connection(where)
+async def _run(program: str, target: opening.Target, *words: str, failure: str) -> str:
+    """Run a program on a database and return its output. Raises: Misuse, with `failure` and its error output."""
+    address, secrets = _connection(target.listener or target.where)
     process = await asyncio.create_subprocess_exec(
         program,
         "--no-password",
@@ -110,19 +105,20 @@ async def _run(program: str, where: Where, *words: str) -> str:
         *words,
         env={**os.environ, **secrets},
         stdin=asyncio.subprocess.DEVNULL,
-        stdout=asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
     )
     try:
-        _, complaint = await process.communicate()
+        output, complaint = await process.communicate()
     except BaseException:
         process.kill()
         await process.wait()
         raise
     if not process.returncode:
-        return ""
+        return output.decode("utf-8", "replace")
     lines = complaint.decode("utf-8", "replace").strip().splitlines()[:LINES_SHOWN]
-    return " ".join(lines) or f"{Path(program).name} exited with {process.returncode}"
+    cause = " ".join(lines) or f"{Path(program).name} exited with {process.returncode}"
+    raise Misuse(f"{failure}: {cause}")
 
 
 def _connection(where: Where) -> tuple[str, dict[str, str]]:
