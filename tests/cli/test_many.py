@@ -50,6 +50,14 @@ def test_trouble_midway_names_the_changed_runs(tmp_path: Path, monkeypatch: pyte
     assert "2 runs were changed, then: the store is away (outcome_unknown)" in ran.stderr
 
 
+@pytest.mark.parametrize("command", [("cancel",), ("priority", "7")])
+def test_an_unknown_run_does_not_stop_the_others(running: Dev, command: tuple[str, ...]) -> None:
+    run = answer("submit", "others-nobody", "--queue", "others", cwd=running.folder)["execution_id"]
+    done = flowfabric(*command, UNKNOWN, run, cwd=running.folder)
+    assert done.returncode == 4 and f"{UNKNOWN}:" in done.stderr
+    assert "cancelled" in done.stdout or "priority 7, was 0" in done.stdout
+
+
 @pytest.mark.parametrize("command", [("cancel",), ("rerun",), ("priority", "7")])
 def test_options_hold_for_named_runs(running: Dev, command: tuple[str, ...]) -> None:
     """A dry run changes nothing, and neither does a command whose filters exclude the run."""

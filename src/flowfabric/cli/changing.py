@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from typing import Annotated, Any, Literal
 
@@ -31,7 +32,7 @@ from flowfabric.contract.execution import (
     ExecutionReadInfo,
     ExecutionsChanged,
 )
-from flowfabric.contract.ids import execution_uuid
+from flowfabric.contract.ids import ExecutionId, execution_uuid
 from flowfabric.contract.paging import pages
 from flowfabric.contract.transient import after_change
 
@@ -71,22 +72,13 @@ async def cancel(
         await _change_matching(session, "cancel", filters, dry_run=dry_run, yes=yes, reason=reason)
         return None
     client = await session.client()
-    worst = 0
-    for text in await _to_change(session, execution_ids, filters, dry_run=dry_run):
-        try:
-            whole = await resolve(client, text)
-            with naming(whole):
-                reply = await client.run(whole).cancel(reason, actor="cli")
-        except FlowFabricError as error:
-            if len(execution_ids) == 1:
-                raise
-            output.note(f"{text}:")
-            worst = max(worst, exits.report(error, as_json=session.as_json))
-            continue
-        session.show_line(
-            reply, f"{short(reply.execution_id)}: {'was cancelled before' if reply.already else 'cancelled'}"
-        )
-    return worst
+
+    async def change(run: ExecutionId) -> None:
+        reply = await client.run(run).cancel(reason, actor="cli")
+        session.show_line(reply, f"{short(run)}: {'was cancelled before' if reply.already else 'cancelled'}")
+
+    named = await _to_change(session, execution_ids, filters, dry_run=dry_run)
+    return await _change_each(session, named, change)
 
 
 async def rerun(
@@ -146,7 +138,7 @@ async def priority(
     dry_run: DryRun = False,
     yes: Yes = False,
     namespace: NamespaceName = None,
-) -> None:
+) -> int | None:
     """Change the priority of runs that have not ended: name them, or filter to change all that match."""
     filters = await _filters(
         session, state, since, lane=lane, kind=kind, tag=one_tag(tag), namespace=namespace
@@ -155,14 +147,34 @@ async def priority(
         await _change_matching(
             session, "change_priority", filters, dry_run=dry_run, yes=yes, priority=priority
         )
-        return
+        return None
     client = await session.client()
-    for text in await _to_change(session, execution_ids, filters, dry_run=dry_run):
-        command = ExecutionChangePriority(execution_id=await resolve(client, text), priority=priority)
+
+    async def change(run: ExecutionId) -> None:
+        command = ExecutionChangePriority(execution_id=run, priority=priority)
         reply = await client.stores.execution.change_priority(command)
-        session.show_line(
-            reply, f"{short(reply.execution_id)}: priority {reply.priority}, was {reply.previous}"
-        )
+        session.show_line(reply, f"{short(run)}: priority {reply.priority}, was {reply.previous}")
+
+    named = await _to_change(session, execution_ids, filters, dry_run=dry_run)
+    return await _change_each(session, named, change)
+
+
+async def _change_each(
+    session: Session, named: list[str], change: Callable[[ExecutionId], Awaitable[None]]
+) -> int:
+    """Change runs one by one, also past an error, and return the highest exit code."""
+    client, worst = await session.client(), 0
+    for text in named:
+        try:
+            whole = await resolve(client, text)
+            with naming(whole):
+                await change(whole)
+        except FlowFabricError as error:
+            if len(named) == 1:
+                raise
+            output.note(f"{text}:")
+            worst = max(worst, exits.report(error, as_json=session.as_json))
+    return worst
 
 
 async def _filters(
