@@ -27,7 +27,6 @@ MEMORY_URL: Final = "sqlite:///:memory:"
 UNDER_WAY: Final = frozenset({PublicState.WAITING, PublicState.RESUMABLE, PublicState.ACTIVE})
 Work = frozenset[object]
 """Leases that are held, and counts of what is leased or can be."""
-STEPS_MAX: Final = 100_000
 PATIENCE_S: Final = 1.0
 """So long by the real clock `advance` waits for handlers of which nothing is heard; half as long the next time."""
 LOOK_EVERY_S: Final = 0.002
@@ -78,9 +77,7 @@ class Embedded:
         fired = await self.settle()
         self._patience_s = PATIENCE_S
         await self._let_work()
-        for _ in range(STEPS_MAX):
-            if now_ms >= target_ms:
-                break
+        while now_ms < target_ms:
             if now_ms >= self._outlasted_at_ms + OUTLAST_EVERY_MS:
                 await self._outlast(now_ms)
             next_due_ms = (await self.backend.timers.read_due(1)).next_due_at_ms
