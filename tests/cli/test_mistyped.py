@@ -137,3 +137,13 @@ def test_a_refused_tag_is_named_with_one_that_works(running: Dev) -> None:
     for key in ("tenant", "Tenant"):
         done = flowfabric("submit", "refuse", "--tag", f"{key}=a", cwd=running.folder)
         assert f"instead of '{key}', write app.tenant" in done.stderr
+
+
+@pytest.mark.parametrize(
+    "words", [("list", "--server"), ("list", "--store"), ("migrate", "--plan", "--store")]
+)
+def test_an_empty_url_gets_a_warning(running: Dev, words: tuple[str, ...]) -> None:
+    """A script's unset variable leads to the default store."""
+    done = flowfabric(*words, "", cwd=running.folder)
+    assert done.returncode == 0 and f"{words[-1]} is empty" in done.stderr
+    assert "is empty" not in flowfabric(*words[:-1], cwd=running.folder).stderr

@@ -248,7 +248,7 @@ async def _change_matching(
             output.note("nothing was changed")
             return
     changed, refused = await _change_all(session, command)
-    text = f"{changed:,} runs changed"
+    text = "1 run changed" if changed == 1 else f"{changed:,} runs changed"
     text += "".join(f"; {count:,} refused ({code})" for code, count in refused.items())
     session.show_line({"changed": changed, "refused": refused}, text)
     for error in (FailureHandled, UndoingUnderWay):

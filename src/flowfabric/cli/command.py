@@ -200,6 +200,10 @@ def make(
 
     def command(context: typer.Context, **arguments: Any) -> None:
         shared = {name: arguments[name] for name in SHARED & arguments.keys()}
+        places = {name: arguments.get(name) for name in ("server", "store")}
+        if not any(places.values()):
+            for empty in (name for name, url in places.items() if url == ""):
+                output.note(f"warning: --{empty} is empty: is a variable unset?")
         session = Session(command=context.command_path, surplus=tuple(context.args), **shared)
         raise typer.Exit(conduct(session, functools.partial(body, session, arguments), stays=stays))
 
