@@ -91,8 +91,9 @@ async def export(
 ) -> None:
     """Write finished runs, with inputs, results, tokens and cost, while the store is in use.
 
-    A run is in the month in which it ended, by UTC. Runs are deleted a week after their end, unless they are kept
-    longer: export at least as often.
+    A run is in the month in which it ended, by UTC. A date without a zone is local time: for whole months, write
+    --since 2026-01-01T00:00Z. Runs are deleted a week after their end, unless they are kept longer: export at least as
+    often.
     """
 
     from_ms, until_ms = await read_since(session, since), await read_since(session, until, "--until")
