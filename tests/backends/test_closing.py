@@ -13,13 +13,21 @@ from msgspec.structs import replace
 from flowfabric import backends
 from flowfabric.contract.backend import Backend
 from flowfabric.contract.budget import BudgetCreate
+from flowfabric.contract.change import ChangeRead
 from flowfabric.contract.errors import FlowFabricError
-from flowfabric.contract.execution import ExecutionComplete, ExecutionSetTags
+from flowfabric.contract.execution import (
+    ExecutionComplete,
+    ExecutionCount,
+    ExecutionReadResult,
+    ExecutionSetTags,
+)
 from flowfabric.contract.flow import FlowCreate
 from flowfabric.contract.flow_graph import After, FlowMember
 from flowfabric.contract.ids import Kind, Lane
 from flowfabric.contract.policies import ExecutionPolicy
 from flowfabric.contract.step import StepDone, StepsStore
+from flowfabric.contract.stream import StreamTail
+from flowfabric.contract.worker import WorkerListen
 from tests.backends.working import claim, create
 from tests.conformance.conftest import FEW, STORES
 
@@ -54,7 +62,7 @@ async def _left_over() -> list[object]:
 
 
 async def _calls(backend: Backend, number: int) -> list[Callable[[], Awaitable[Any]]]:
-    """Return calls that rules decide, native ones, and those that ask limits first."""
+    """Return calls that rules decide, native ones, claims with limits, and reads that wait."""
     ids = [await create(backend) for _ in range(3)]
     first, second, _ = [(await claim(backend))[0] for _ in range(3)]
     budget = BudgetCreate(budget_id=f"b{number}", hard={"tokens": 9})
@@ -62,6 +70,7 @@ async def _calls(backend: Backend, number: int) -> list[Callable[[], Awaitable[A
     limited = ExecutionPolicy(budget_ids=(budget.budget_id,), estimate={"tokens": 1})
     await create(backend, policy=limited)
     members = (_member("a"), _member("b", After("a")))
+    cursor = (await backend.change.read(ChangeRead())).next_cursor
     return [
         lambda: backend.execution.set_tags(ExecutionSetTags(execution_id=ids[0], tags={"test.a": "b"})),
         lambda: backend.execution.set_tags(ExecutionSetTags(execution_id=ids[0], tags={"test.a": "c"})),
@@ -76,6 +85,15 @@ async def _calls(backend: Backend, number: int) -> list[Callable[[], Awaitable[A
         lambda: create(backend),
         lambda: claim(backend),
         lambda: claim(backend, wait_ms=20_000),
+        lambda: backend.execution.count(ExecutionCount()),
+        lambda: backend.execution.read_result(
+            ExecutionReadResult(execution_id=second.execution_id, wait_ms=20_000)
+        ),
+        lambda: backend.stream.tail(
+            StreamTail(execution_id=second.execution_id, attempt_index=0, wait_ms=20_000)
+        ),
+        lambda: backend.worker.listen(WorkerListen(worker_instance="idle", wait_ms=20_000)),
+        lambda: backend.change.read(ChangeRead(after=cursor, kind=Kind("none"), wait_ms=20_000)),
     ]
 
 

@@ -46,6 +46,7 @@ class WorkerReads:
         waiter = Waiter()
         lost_leases.add(*worker, waiter)
         try:
+            self._wakeups.refuse_closed()
             found = lost_leases.take(*worker)
             is_woken = command.wait_ms > 0
             # A store wakes all waiters when it may have missed news: SQLite each second, while other processes write.
