@@ -14,6 +14,7 @@ from flowfabric import backends
 from flowfabric.backends.postgres import opening, pool
 from flowfabric.backends.postgres.calling import Calls
 from flowfabric.backends.postgres.connecting import APPLICATION, decode_uuid, encode_uuid
+from flowfabric.backends.postgres.errors import Verdict
 from flowfabric.backends.postgres.pool import Link, Pool, StatementFailed
 from flowfabric.contract import ids
 from flowfabric.contract.errors import ResourceExhausted, Unavailable
@@ -288,3 +289,22 @@ async def test_a_small_pool_serves_many(node: Node) -> None:
     finally:
         await backend.close()
     assert shared_node() is node
+
+
+@pytest.mark.parametrize(("is_pooled", "verdict"), [(False, Verdict.ELSEWHERE), (True, Verdict.LOST)])
+async def test_closing_during_a_statement_is_no_corruption(
+    connections: Pool, monkeypatch: pytest.MonkeyPatch, is_pooled: bool, verdict: Verdict
+) -> None:
+    """The driver takes several round trips for a new type, and does not check its connection between them."""
+    raw = (await connections.acquire(soon())).raw
+    execute = type(raw)._Connection__execute
+
+    async def close_first(*args, **kwargs):
+        await connections.close()
+        return await execute(*args, **kwargs)
+
+    monkeypatch.setattr(type(raw), "known", {})
+    monkeypatch.setattr(type(raw), "_Connection__execute", close_first)
+    with pytest.raises(StatementFailed) as failed:
+        await Link(raw, is_pooled=is_pooled).fetch("SELECT $1::bigint[]", [[1]], 5.0)
+    assert failed.value.trouble.verdict is verdict
