@@ -47,9 +47,24 @@ async def test_every_call_ends(name: str, tmp_path: Path) -> None:
         for _ in range(ticks):
             await asyncio.sleep(0)
         await backend.close()
+        under_way += [asyncio.ensure_future(call()) for call in calls]
         done, left = await asyncio.wait(under_way, timeout=PATIENCE_S)
         assert not left, (ticks, left)
         assert all(isinstance(each.exception(), FlowFabricError | None) for each in done)
+        assert await _left_over() == [], ticks
+
+
+@pytest.mark.parametrize("name", STORES)
+async def test_a_cancelled_close_goes_on(name: str, tmp_path: Path) -> None:
+    """Inside a cancelled scope of AnyIO, each await of `async with connect()` is cancelled."""
+    url = STORES[name](tmp_path, FEW)
+    for ticks in TICKS[1:7]:
+        backend = await backends.connect(url)
+        closing = asyncio.create_task(backend.close())
+        for _ in range(ticks):
+            await asyncio.sleep(0)
+        closing.cancel()
+        await backend.close()
         assert await _left_over() == [], ticks
 
 
