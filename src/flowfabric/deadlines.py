@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
 from flowfabric.blocks import async_block
@@ -39,6 +40,29 @@ def shield(work: asyncio.Future[Value]) -> asyncio.Future[Value]:
     if not work.done():
         work.add_done_callback(drop_error)
     return asyncio.shield(work)
+
+
+async def clean_up(work: Awaitable[object]) -> None:
+    """Await the cleanup of a block before outer blocks close the things that it needs.
+
+    The first cancel is raised afterwards, whether it came before or comes meanwhile. A second one ends the wait, but
+    not the cleanup.
+    """
+    is_cancelled = isinstance(sys.exception(), asyncio.CancelledError)
+    task = asyncio.ensure_future(work)
+    with shield_from_scopes():
+        try:
+            await asyncio.shield(task)
+        except asyncio.CancelledError:
+            if not is_cancelled:
+                await asyncio.wait((task,))
+            raise
+
+
+def shield_from_scopes() -> AbstractContextManager[object]:
+    """Shield a block from the scopes of AnyIO, if the program has imported it. They repeat a cancel at every await."""
+    scope = getattr(sys.modules.get("anyio"), "CancelScope", None)
+    return nullcontext() if scope is None else scope(shield=True)
 
 
 def drop_error(work: asyncio.Future[Any]) -> None:

@@ -10,7 +10,8 @@ from typing import Any, Final
 import pytest
 from msgspec.structs import replace
 
-from flowfabric import backends
+from flowfabric import backends, connect
+from flowfabric.backends.sqlite import opening
 from flowfabric.contract.backend import Backend
 from flowfabric.contract.budget import BudgetCreate
 from flowfabric.contract.change import ChangeRead
@@ -29,7 +30,9 @@ from flowfabric.contract.step import StepDone, StepsStore
 from flowfabric.contract.stream import StreamTail
 from flowfabric.contract.worker import WorkerListen
 from tests.backends.working import claim, create
+from tests.cancelling import cancel_at, left_over
 from tests.conformance.conftest import FEW, STORES
+from tests.worker.rig import until
 
 TICKS: Final = (0, 1, 2, 3, 5, 8, 13, 21, 34, 55)
 """How often the event loop goes round between the calls and the end of their store."""
@@ -51,7 +54,7 @@ async def test_every_call_ends(name: str, tmp_path: Path) -> None:
         done, left = await asyncio.wait(under_way, timeout=PATIENCE_S)
         assert not left, (ticks, left)
         assert all(isinstance(each.exception(), FlowFabricError | None) for each in done)
-        assert await _left_over() == [], ticks
+        assert await left_over() == [], ticks
 
 
 @pytest.mark.parametrize("name", STORES)
@@ -65,15 +68,22 @@ async def test_a_cancelled_close_goes_on(name: str, tmp_path: Path) -> None:
             await asyncio.sleep(0)
         closing.cancel()
         await backend.close()
-        assert await _left_over() == [], ticks
+        assert await left_over() == [], ticks
 
 
-async def _left_over() -> list[object]:
-    """Return the loop's other tasks and its timers, after cancelled tasks had time to end."""
-    for _ in range(20):
-        await asyncio.sleep(0)
-    timers = [each for each in asyncio.get_running_loop()._scheduled if not each.cancelled()]
-    return [*asyncio.all_tasks() - {asyncio.current_task()}, *timers]
+@pytest.mark.parametrize("name", ["sqlite-file", "valkey", "valkey-cluster"])
+async def test_a_cancelled_opening_leaves_nothing(name: str, tmp_path: Path) -> None:
+    """Postgres is left out: a cancelled connect can leave its socket to the garbage collector."""
+    url, number = STORES[name](tmp_path, FEW), 0
+
+    async def program() -> None:
+        async with connect(url):
+            pass
+
+    while await cancel_at(program(), number, "scope"):
+        assert await left_over() == [], number
+        number += 1
+    await until(lambda: opening.identity(tmp_path / "store.db") not in opening._open_here)
 
 
 async def _calls(backend: Backend, number: int) -> list[Callable[[], Awaitable[Any]]]:

@@ -338,9 +338,10 @@ async def test_no_proxy_is_in_the_way_of_a_workers_name() -> None:
     """Some proxies refuse a path with an encoded slash, so the names that workers give themselves have none."""
     async with behind_proxy() as (_, _, proxy):
         async with working(proxy.url, worker_id="team/app"):
-            pass
+            await until(lambda: proxy.count("/claim") > 0)
         assert proxy.count("/mark-dead") == 1
-        assert not [line for line in proxy.seen if "%2F" in line]
+        # Only the chosen id has it.
+        assert {line for line in proxy.seen if "%2F" in line} == {"POST /v1/workers/team%2Fapp/claim"}
 
 
 @pytest.mark.parametrize("cut", LOSSES)

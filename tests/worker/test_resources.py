@@ -146,3 +146,31 @@ async def test_a_resource_that_an_attempt_opens_belongs_to_no_run(rig: Rig) -> N
     async with Worker(rig.stores, app):
         assert (await rig.run(use)).result.data == b"7"
     assert seen == [None, None]
+
+
+@pytest.mark.parametrize("how", ["fails", "is cancelled", "is cancelled at once"])
+async def test_one_that_has_ended_is_made_again(rig: Rig, how: str) -> None:
+    app, breaks, tasks = App("session"), asyncio.Event(), []
+
+    async def read() -> None:
+        await breaks.wait()
+        raise ConnectionError
+
+    @app.resource
+    async def session() -> AsyncIterator[int]:
+        tasks.append(asyncio.current_task())
+        async with asyncio.TaskGroup() as group:
+            if len(tasks) == 1:
+                if how == "is cancelled at once":
+                    raise asyncio.CancelledError
+                group.create_task(read())
+            yield len(tasks)
+
+    @app.task
+    async def use(ctx: Context) -> int:
+        return ctx.resource(int)
+
+    async with Worker(rig.stores, app):
+        (breaks.set if how == "fails" else tasks[0].cancel)()
+        await asyncio.wait(tasks)
+        assert (await rig.run(use)).result.data == b"2"

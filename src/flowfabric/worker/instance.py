@@ -48,6 +48,7 @@ class Instance:
         self._stores = stores
         self._factory = stores_factory
         self._blocked_warning_s = blocked_warning_s
+        self._is_registered = False
         self._unshield: Callable[[], None] | None = None
         self.registration: Final = registration
         self.lease_ttl_ms: Final = lease_ttl_ms(stores, lease_ttl)
@@ -110,16 +111,22 @@ class Instance:
         )
         return self.keeper
 
+    async def register(self, registration: WorkerRegister) -> None:
+        """Enter the registry, or change the entry."""
+        await self._stores.worker.register(registration)
+        self._is_registered = True
+
     async def leave(self) -> None:
-        """Leave the registry, now; its entry would lapse by itself."""
+        """Leave the registry now. Without an acknowledged entry the store may be away; entries also lapse."""
         command = WorkerMarkDead(
             worker_instance=self.registration.worker_instance,
             namespace=self.registration.namespace,
             reason="stopped",
         )
         try:
-            async with within(LEAVE_DEADLINE_S):
-                await self._stores.worker.mark_dead(command)
+            if self._is_registered:
+                async with within(LEAVE_DEADLINE_S):
+                    await self._stores.worker.mark_dead(command)
         except (FlowFabricError, TimeoutError) as error:
             _LOG.info("worker_left_silently", error=str(error) or f"no answer within {LEAVE_DEADLINE_S:g} s")
         if self._unshield is not None:

@@ -34,6 +34,7 @@ from flowfabric.contract.lease import (
 from flowfabric.contract.states import GrantPurpose
 from flowfabric.contract.transient import is_unanswered, suppress_refusal
 from flowfabric.contract.worker import WorkerRegister
+from flowfabric.deadlines import clean_up
 from flowfabric.payloads.settings import with_codec
 from flowfabric.telemetry import log, metrics
 from flowfabric.virtual_time import loop_time
@@ -100,7 +101,7 @@ class WorkerClient:
 
     async def __aenter__(self) -> WorkerClient:
         self._instance.check_process()
-        await self._stores.worker.register(self.registration)
+        await self._instance.register(self.registration)
         self._instance.open().start()
         return self
 
@@ -110,6 +111,9 @@ class WorkerClient:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        await clean_up(self._stop())
+
+    async def _stop(self) -> None:
         if self._instance.keeper is not None:
             await self._instance.keeper.stop()
         await self._instance.leave()

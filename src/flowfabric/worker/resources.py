@@ -6,13 +6,14 @@ import asyncio
 import inspect
 import typing
 from collections.abc import Callable, Iterable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from contextvars import Context, copy_context
 from typing import Any, TypeVar
 
 import msgspec
 
 from flowfabric.contract.errors import Misuse
+from flowfabric.deadlines import shield
 from flowfabric.parameters import signature_of
 from flowfabric.telemetry import log
 
@@ -76,7 +77,7 @@ class Resources:
         return values[kind]
 
     async def open(self) -> None:
-        """Make all that are not there yet.
+        """Make them unless they are open. After one has ended by itself, all are made again.
 
         Raises: what making one raises; the next call tries again.
         """
@@ -89,7 +90,7 @@ class Resources:
             self._keeper = loop.create_task(
                 self._keep(self._opening), name="flowfabric-resources", context=self._variables.copy()
             )
-        await asyncio.shield(self._opening)
+        await shield(self._opening)
 
     async def open_early(self) -> None:
         """Make them before anything needs them; where that fails, each attempt tries again."""
@@ -109,13 +110,18 @@ class Resources:
         except Exception as error:  # as above
             if opening.done():
                 _LOG.warning("resource_failed", exc_info=True)
-                return
-            self._opening = None
-            opening.set_exception(error)
+            else:
+                opening.set_exception(error)
+        finally:
+            if not opening.done():
+                opening.set_exception(RuntimeError("making a resource was cancelled"))
+            if not self._closing.is_set():
+                self._opening = None
 
     async def close(self) -> None:
-        """Leave all of them, the last one first."""
+        """Leave all of them, the last one first. One that is still being made is cancelled."""
         self._closing.set()
         if self._keeper is not None:
-            with suppress(asyncio.CancelledError):
-                await self._keeper
+            if self._opening is not None and not self._opening.done():
+                self._keeper.cancel()
+            await asyncio.wait((self._keeper,))

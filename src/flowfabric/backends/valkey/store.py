@@ -28,6 +28,7 @@ from flowfabric.backends.wakeups import Wakeups, deliver
 from flowfabric.contract import limits
 from flowfabric.contract.errors import Corrupt, Misuse, Unavailable
 from flowfabric.contract.ids import PartitionCounts
+from flowfabric.deadlines import clean_up
 from flowfabric.telemetry import log
 
 _LOG: Final = log.get_logger("flowfabric.backends.valkey")
@@ -156,12 +157,12 @@ async def open_store(
             retention_ms if retention_ms is not None else limits.RETENTION_DEFAULT_MS,
         )
     except BaseException:
-        await client.close()
+        await clean_up(client.close())
         raise
     try:
         await store.start()
     except BaseException:
-        await store.close()
+        await clean_up(store.close())
         raise
     if is_older:
         tell_upgraded(store.url, was, server_check.LAYOUT, began)
