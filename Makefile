@@ -28,13 +28,15 @@ LOWEST := build/lowest
 # warn of each other is no fault.
 LOWEST_TESTS := tests/worker/test_signature.py tests/worker/test_logs.py tests/worker/test_uvloop.py tests/cli/test_tool.py \
 	tests/client/test_http_stores.py tests/server/test_metrics.py tests/server/test_sign_on.py tests/telemetry \
-	tests/backends/postgres/test_urls.py tests/backends/valkey/wire/test_subscriber.py tests/testing/test_virtual_time.py
+	tests/backends/postgres/test_urls.py tests/backends/valkey/wire/test_subscriber.py tests/testing/test_virtual_time.py \
+	tests/worker/test_anyio.py
 # Frameworks need newer versions of what the other extras accept as well, and are tested with their own lowest by all tests.
 LOWEST_EXTRAS := otel postgres pydantic sentry sso valkey
 NEWEST := build/newest
 NEWEST_PYTHON ?= python3.15
 NEWEST_TESTS := tests/client/test_greenlets.py tests/langgraph/test_random_graphs.py $(patsubst %,tests/worker/test_%.py,\
-	asyncio_internals failures first newer_pythons outside_steps passed_limits paused_branches random_branches random_handlers returned signature)
+	anyio asyncio_internals cancelled_worker failures first newer_pythons outside_steps passed_limits paused_branches \
+	random_branches random_handlers returned signature)
 IMAGE_EXTRAS := buckets otel postgres sentry sso valkey
 LOCK_FLAGS := --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url \
 	--no-emit-find-links --no-header --no-annotate $(UPGRADE)

@@ -9,7 +9,10 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
 from typing import Any, Final
+
+import anyio
 
 from flowfabric import App, Context, PermanentError, StepFailed
 from flowfabric.deadlines import within
@@ -198,6 +201,41 @@ async def by_deadline(now: Round) -> object:
     return found
 
 
+async def anyio_group(now: Round) -> object:
+    """Run parts in a task group and in its block. A failure or the first result may cancel the others."""
+    ended: list[int] = []
+    failing, is_race = now.chance.randrange(9), now.chance.random() < 0.5
+
+    async def one(number: int) -> None:
+        await now.part(fails=number == failing)
+        ended.append(number)
+        if is_race:
+            tasks.cancel_scope.cancel()
+
+    try:
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(one, 1)
+            tasks.start_soon(one, 2)
+            await one(0)
+    except* StepFailed:
+        pass
+    return ended
+
+
+async def anyio_limit(now: Round) -> object:
+    """Do parts and further choices under a deadline, which may be moved."""
+    found: list[object] = []
+    with suppress(TimeoutError):
+        with now.chance.choice([anyio.move_on_after, anyio.fail_after])(2 * now.seconds()) as scope:
+            for _ in range(3):
+                how = now.chance.choice([Round.part, Round.part, anyio_group, anyio_limit, limited, first])
+                found.append(str(await how(now))[:100])
+                if now.chance.random() < 0.2:
+                    scope.deadline += now.seconds()
+        found.append(scope.cancelled_caught)
+    return found
+
+
 How = Callable[[Round], Awaitable[object]]
 BY_ASYNCIO: Final[tuple[How, ...]] = (
     first,
@@ -211,6 +249,7 @@ BY_ASYNCIO: Final[tuple[How, ...]] = (
 )
 ALL: Final[tuple[How, ...]] = (*BY_ASYNCIO, by_first, first_among_others)
 WITH_DEADLINES: Final[tuple[How, ...]] = (*ALL, *(4 * [by_deadline]))
+WITH_ANYIO: Final[tuple[How, ...]] = (anyio_group, anyio_limit, anyio_limit, limited, by_first)
 
 
 async def choose(

@@ -7,6 +7,7 @@ from collections import Counter
 from contextlib import suppress
 from typing import Any
 
+import anyio
 import pytest
 
 from flowfabric import App, Context
@@ -163,12 +164,14 @@ async def poll():
     with suppress(TimeoutError):
         async with asyncio.timeout(0):
             await asyncio.Event().wait()
+    with anyio.move_on_after(0.001):
+        await asyncio.Event().wait()
 """
 
 
 @app.task
 async def uses_a_library(ctx: Context, module: str) -> None:
-    names = {"__name__": module, "asyncio": asyncio, "suppress": suppress}
+    names = {"__name__": module, "anyio": anyio, "asyncio": asyncio, "suppress": suppress}
     exec(compile(POLL, "/site-packages/polling.py", "exec"), names)
     await names["poll"]()
     await ctx.step("a", work, "a", 0)

@@ -24,7 +24,7 @@ from flowfabric.contract.step import StepsStore
 from flowfabric.testing import Lab
 from flowfabric.worker.history import History, read_history
 from flowfabric.worker.history_check import play
-from tests.worker.random_handlers import ALL, BY_ASYNCIO, WITH_DEADLINES, app, choose
+from tests.worker.random_handlers import ALL, BY_ASYNCIO, WITH_ANYIO, WITH_DEADLINES, app, choose
 
 SEEDS: Final = int(os.environ.get("FLOWFABRIC_CHOICE_SEEDS", "8"))
 ROUNDS: Final = 6
@@ -34,9 +34,12 @@ ends: list[int] = []
 
 
 @app.task(retries=100, backoff="1ms", max_lost_processes=100)
-async def chooses_and_waits(ctx: Context, seed: int, with_first: bool, with_deadlines: bool = False) -> None:
+async def chooses_and_waits(
+    ctx: Context, seed: int, with_first: bool, with_deadlines: bool = False, with_anyio: bool = False
+) -> None:
     """Choose, and wait for the test."""
     ways = WITH_DEADLINES if with_deadlines else ALL if with_first else BY_ASYNCIO
+    ways = WITH_ANYIO if with_anyio else ways
     await choose(ctx, seed, ROUNDS, lambda number, chosen: acted[number].add(chosen), ways)
     ends.append(seed)
     await ctx.wait_for_signal("end")
@@ -99,7 +102,10 @@ async def test_choices_stay(ff: Lab, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-async def test_choices_stay_through_stalls(ff: Lab, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("ways", ["with_deadlines", "with_anyio"])
+async def test_choices_stay_through_stalls(
+    ff: Lab, seed: int, ways: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The process stands still before any reading of the clock, also inside of asyncio, and deadlines pass."""
     loop, chance = ff._loop, random.Random(f"{seed} stalls")
     clock, share = loop.time, chance.choice([0, 0.001, 0.01, 0.05])
@@ -110,7 +116,7 @@ async def test_choices_stay_through_stalls(ff: Lab, seed: int, monkeypatch: pyte
         return clock()
 
     monkeypatch.setattr(loop, "time", stall)
-    await check_last_start(await run_until_it_waits(ff, seed, with_first=True, with_deadlines=True))
+    await check_last_start(await run_until_it_waits(ff, seed, with_first=True, **{ways: True}))
 
 
 def test_journals_of_an_earlier_version_give_the_same_choices() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 
+import anyio
 import pytest
 
 from flowfabric import App, Client, Context
@@ -17,6 +18,8 @@ app = App("fast")
 
 @app.task
 async def choose(ctx: Context) -> str:
+    with anyio.move_on_after(0.01):
+        await ctx.step("slow in a scope", asyncio.Event().wait)
     try:
         async with asyncio.timeout(0.01):
             return await ctx.step("slow", asyncio.Event().wait)

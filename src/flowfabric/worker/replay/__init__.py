@@ -2,7 +2,7 @@
 
 The rule:
 
-1. **Events reach the handler in turns.** An event is the end of a step, wait or call, or the expiry of an asyncio timer
+1. **Events reach the handler in turns.** An event is the end of a step, wait or call, or the expiry of a timer
    that the handler set beside one. Events that are stored together share a turn. Between two turns the handler runs
    until it blocks. Its other calls of the context, such as `undo` and `progress`, take no time: events wait for them.
 2. **A decision is stored before its consequences.** A result is stored before the handler gets it. Expired timers,
@@ -17,7 +17,8 @@ The rule:
 5. **A failure that ends the attempt is forgotten**, with the timeouts and cancels that followed it. The next attempt
    tries again.
 
-`sequencer` carries out 1 to 4, with `writes`, and `failures` 5. `timers` and `interception` make events of timers.
+`sequencer` carries out 1 to 4, with `writes`, and `failures` 5. `timers` and `interception` make events of timers,
+with `cancel_scopes` for AnyIO.
 `late_cancels` lets a stored result arrive before a cancel. `open_waits` suspends a handler that runs no step, and
 `outside_steps` warns of other work that this cuts off. `first` is `ctx.first`. `frames` keeps a stream from
 repeating itself. `by_input` names the steps of frameworks that begin them in any order. `detours` keeps
@@ -27,5 +28,6 @@ One private attribute of asyncio is read, in `failures.is_retrieved`. `timers.si
 journals name timers after the function that set them, and `timers.timer_behind` the locals of the frame that raised a
 timeout. `interception` knows by its caller's frame that a limit reads the clock.
 `tests/worker/test_asyncio_internals.py` names the versions of Python on which these hold.
+`cancel_scopes` knows the names of two modules and one method of AnyIO; `tests/worker/test_anyio.py` checks them.
 `outside_steps` reads frames too, but only for its warnings.
 """

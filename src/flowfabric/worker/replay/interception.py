@@ -1,4 +1,4 @@
-"""Routes the timers that a handler sets through asyncio to its sequencer, and notes the tasks that it creates.
+"""Routes the timers that a handler sets through asyncio or AnyIO to its sequencer, and notes its new tasks.
 
 asyncio has no hook for timers, and a loop has only one task factory. So four public methods of the event loop are
 wrapped: `call_at`, `call_later`, `time` and `create_task`. Calls of steps and of the rest of the program pass through.
@@ -12,6 +12,7 @@ import sys
 import traceback
 from collections.abc import Awaitable, Callable
 from functools import partial
+from types import FrameType
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -19,6 +20,7 @@ from flowfabric.worker.attempt import HANDLED, Attempt, handled_error
 from flowfabric.worker.branches import INTERCEPTED
 from flowfabric.worker.held_calls import note_branch
 from flowfabric.worker.in_step import is_in_step
+from flowfabric.worker.replay.cancel_scopes import expire, is_of_scopes, sets_deadline
 from flowfabric.worker.replay.outside_steps import is_out_of_time, is_own_code
 from flowfabric.worker.replay.timers import find_setter, site_of
 from flowfabric.worker.steps import steps_of
@@ -84,17 +86,27 @@ def _has_ended(run: Attempt, _: object) -> None:
 
 
 def _read_clock(loop: asyncio.AbstractEventLoop, clock: Callable[[], float]) -> float:
-    """Return the loop's time, but hide it from a handler's `asyncio.Timeout`.
+    """Return the loop's time, but hide it from a handler's `asyncio.Timeout` and cancel scopes.
 
     A limit that has passed would set no timer. It may have passed at one start only: by a fixed deadline, or a stall.
     Libraries see the time: they poll their connections with a limit of 0, and not equally often at each start.
     """
-    if INTERCEPTED.get() is None or (caller := sys._getframe(1)).f_code is not _SETS_LIMIT:  # pyright: ignore[reportPrivateUsage] -- documented
+    if INTERCEPTED.get() is None or not _sets_limit(caller := sys._getframe(1)):  # pyright: ignore[reportPrivateUsage] -- documented
         return clock()
-    run, setter = _calling_attempt(loop), find_setter(caller)
+    run = _calling_attempt(loop)
     if run is None or (run.steps is not None and not run.steps.journal.counts_passed_limits):
         return clock()
-    return -math.inf if setter is None or is_own_code(setter, run.module.partition(".")[0]) else clock()
+    return -math.inf if _is_own_limit(run, caller) else clock()
+
+
+def _sets_limit(caller: FrameType) -> bool:
+    return caller.f_code is _SETS_LIMIT or sets_deadline(caller)
+
+
+def _is_own_limit(run: Attempt, caller: FrameType) -> bool:
+    if (setter := find_setter(caller)) is None:
+        return caller.f_code is _SETS_LIMIT  # else the event loop calls a scope back
+    return is_own_code(setter, run.module.partition(".")[0])
 
 
 def _set_timer(
@@ -102,10 +114,14 @@ def _set_timer(
 ) -> asyncio.Handle:
     if (run := _calling_attempt(loop)) is None:
         return schedule(*args, **options)
-    site = site_of(traceback.walk_stack(sys._getframe(1)))  # pyright: ignore[reportPrivateUsage] -- documented
-    if site is None:
+    caller = sys._getframe(1)  # pyright: ignore[reportPrivateUsage] -- documented
+    is_scope = is_of_scopes(caller)
+    if is_scope and not (sets_deadline(caller) and _is_own_limit(run, caller)):
+        return schedule(*args, **options)
+    if (site := site_of(traceback.walk_stack(caller))) is None:
         return schedule(*args, **options)
     when, callback, *arguments = args
-    has_passed = sys._getframe(1).f_code is _SETS_LIMIT and when <= loop.time()  # pyright: ignore[reportPrivateUsage] -- documented
+    has_passed = _sets_limit(caller) and when <= loop.time()
     later = None if has_passed else partial(schedule, when, **options)
-    return steps_of(run).sequencer.set_timer(site, partial(callback, *arguments), later)
+    fire: partial[Any] = partial(expire, callback.__self__) if is_scope else partial(callback, *arguments)
+    return steps_of(run).sequencer.set_timer(site, fire, later)

@@ -6,10 +6,12 @@ The cancel takes effect when the task begins something new, or `CANCELS_WITHIN_S
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from typing import Any, Final
 from weakref import WeakSet
 
 from flowfabric.contract.step import StepInfo
+from flowfabric.deadlines import shield_from_scopes
 from flowfabric.worker.replay.first import is_in_branch
 from flowfabric.worker.replay.sequencer import Sequencer, stored_turn
 
@@ -29,7 +31,8 @@ class LateCancels:
         task = None
         while True:
             try:
-                await self._sequencer.wait(step.name, stored_turn(step), step.number)
+                with nullcontext() if task is None else shield_from_scopes():
+                    await self._sequencer.wait(step.name, stored_turn(step), step.number)
                 break
             except asyncio.CancelledError:
                 task = asyncio.current_task()

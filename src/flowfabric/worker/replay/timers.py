@@ -1,4 +1,4 @@
-"""A handler's asyncio timers, and the journal entries that list the expired ones."""
+"""A handler's timers, and the journal entries that list the expired ones."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ import msgspec
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.step import NOTE, StepDone, StepInfo
 from flowfabric.worker.held_calls import give_up
+from flowfabric.worker.replay.cancel_scopes import SUFFIX, expire, is_of_scopes
 
 EXPIRED: Final = "time passed: "
 """Prefix of entries that list the timers which expired before the rest of their turn."""
@@ -47,7 +48,7 @@ _OUTERMOST_MODULES: Final = {
 
 
 class Site(NamedTuple):
-    """The place in a handler that has called one of asyncio's functions for time."""
+    """The place in a handler that has called a function for time of asyncio or AnyIO."""
 
     function: str
     """Empty for a task that runs `asyncio.sleep` or `asyncio.wait_for` directly."""
@@ -56,7 +57,7 @@ class Site(NamedTuple):
 
 
 class Timer(msgspec.Struct, eq=False, weakref=True):
-    """A timer of `asyncio.sleep`, `wait`, `timeout` or `wait_for`. The sequencer fires it, not the event loop."""
+    """A timer of `asyncio.sleep`, `wait`, `timeout`, `wait_for` or a cancel scope. The sequencer fires it."""
 
     id: TimerId
     site: Site
@@ -88,8 +89,10 @@ class Timer(msgspec.Struct, eq=False, weakref=True):
             self.callback()
 
     def is_among(self, objects: Container[int]) -> bool:
-        """Say whether its handle or its `asyncio.Timeout` has one of these ids."""
-        return id(self.handle) in objects or id(getattr(self.callback.func, "__self__", self)) in objects
+        """Say whether its handle, its `asyncio.Timeout` or its cancel scope has one of these ids."""
+        call = self.callback
+        limit = call.args[0] if call.func is expire else getattr(call.func, "__self__", self)
+        return id(self.handle) in objects or id(limit) in objects
 
 
 class Timers:
@@ -116,6 +119,13 @@ class Timers:
         """Yield the ones that may still expire, in no order."""
         return (timer for timer in self._all if timer.is_set)
 
+    async def fire_passed_scopes(self) -> None:
+        """Cancel the current task's scopes whose deadlines have passed. Journals up to commit 94926fe lack them."""
+        for timer in tuple(self._passed):
+            if timer.is_set and timer.callback.func is expire and timer.task is asyncio.current_task():
+                timer.fire()
+                await asyncio.sleep(0)
+
     async def wait_for_passed(self) -> None:
         """Wait until the limits have fired that had passed when they were entered. They often cancel the caller."""
         while self._passed:
@@ -132,24 +142,29 @@ def site_of(frames: Iterable[tuple[FrameType, int]]) -> Site | None:
     identify timers by the function's name, so that must not change.
     """
     site: Site | None = None
+    suffix = ""
     for frame, line in frames:
         module: str = frame.f_globals.get("__name__", "")
         if site is None:
-            if module not in _TIMER_MODULES:
+            if is_of_scopes(frame):
+                suffix = SUFFIX
+            elif module not in _TIMER_MODULES:
                 return None
             site = Site("", 0, frame.f_code is asyncio.sleep.__code__)
         elif module in _OUTERMOST_MODULES:
             break
-        elif module not in _TRANSPARENT_MODULES:
+        elif module not in _TRANSPARENT_MODULES and not (suffix and is_of_scopes(frame)):
             if module.startswith("flowfabric."):
                 return None
-            site = site if site.function else Site(frame.f_code.co_qualname, line, site.is_sleep)
+            site = site if site.function else Site(frame.f_code.co_qualname + suffix, line, site.is_sleep)
     return site
 
 
 def find_setter(frame: FrameType | None) -> FrameType | None:
-    """Return the frame on whose behalf asyncio sets a timer; None in a task that runs one of its functions directly."""
-    while frame is not None and frame.f_globals.get("__name__") in _TRANSPARENT_MODULES:
+    """Return the frame on whose behalf a limit is set; None in a task that runs a function of asyncio directly."""
+    while frame is not None and (
+        frame.f_globals.get("__name__") in _TRANSPARENT_MODULES or is_of_scopes(frame)
+    ):
         frame = frame.f_back
     return None if frame is None or frame.f_globals.get("__name__") in _OUTERMOST_MODULES else frame
 
