@@ -17,6 +17,8 @@ from typing import Any, Final, TypeVar
 
 Value = TypeVar("Value")
 
+RESOLUTION_S: Final = 1e-5
+"""Within this much of its instant a timer is due: after months, smaller parts of a second are lost."""
 SILENCE_S: Final = 0.05
 """So long by the real clock a handler's open socket may be silent before time goes on."""
 OUTSIDE_S: Final = 10.0
@@ -38,7 +40,7 @@ class _Selector(selectors.DefaultSelector):
 
     def select(self, timeout: float | None = None) -> list[Any]:
         ready = super().select(0)
-        if ready or self.pass_time is None or (timeout is not None and timeout <= 0):
+        if ready or self.pass_time is None:
             return ready
         return self.pass_time(timeout)
 
@@ -82,8 +84,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self.slow_callback_duration = math.inf  # debug mode would count moves of the clock
         self._sockets = len(self._waits.get_map())
         self._waits.pass_time = self._pass_time
-        # Within this much of its instant a timer is due: after months, smaller parts of a second are lost.
-        setattr(self, "_clock_resolution", 1e-5)  # noqa: B010 -- asyncio has no public name for it
+        setattr(self, "_clock_resolution", RESOLUTION_S)  # noqa: B010 -- asyncio has no public name for it
 
     def time(self) -> float:
         """Return the loop's time."""
@@ -172,7 +173,12 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._storing -= 1
 
     def _pass_time(self, timeout: float | None) -> list[Any]:
-        """Do what the loop does when it has nothing to do at this instant."""
+        """Begin a round without input. Time goes on if the loop would block."""
+        if timeout is not None and timeout <= 0:
+            # A rate limiter may wait for a rounding error, again and again: so each timer takes some time.
+            if (timer := self.next_timer()) is not None and timer < self._now + RESOLUTION_S:
+                self.move_to(max(timer, math.nextafter(self._now, math.inf)))
+            return []
         if self._storing > 0:
             return self._waits.wait(LOOK_EVERY_S)
         if self._in_threads > 0 or self._has_threads_of_anyio() or self._has_outside_work():

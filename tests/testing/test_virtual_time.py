@@ -87,3 +87,18 @@ def test_a_thread_that_ends_while_the_loop_looks_for_threads_is_awaited() -> Non
         assert loop.run_until_complete(main())
     finally:
         loop.close()
+
+
+@pytest.mark.parametrize("start_s", [0.1, 1e7])
+@pytest.mark.parametrize("rest_s", [1e-20, 1e-9, 1e-6])
+def test_a_wait_for_a_rounding_error_takes_time(start_s: float, rest_s: float) -> None:
+    """A rate limiter sleeps again until the clock shows that the rest has passed."""
+
+    async def measure() -> float:
+        loop = asyncio.get_running_loop()
+        loop.move_to(start_s)
+        await asyncio.sleep(rest_s)  # sleeps: by virtual time
+        return loop.time() - start_s
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        assert 0 < runner.run(measure()) < 1e-5
