@@ -23,7 +23,7 @@ from flowfabric.contract.suspension import Suspend, SuspensionReason, TimeoutBeh
 from flowfabric.deadlines import cancels_of
 from flowfabric.worker.branches import ROUNDS_BEFORE_PAUSE, start_aside, stop, with_creators
 from flowfabric.worker.errors import HandlerError, PauseRequested
-from flowfabric.worker.replay.outside_steps import warn_if_cut_off
+from flowfabric.worker.replay.outside_steps import find_racing_library, warn_if_cut_off
 
 if TYPE_CHECKING:
     from flowfabric.worker.steps import Steps
@@ -32,6 +32,8 @@ CALLS: Final[set[CodeType]] = set()
 """The coroutines that only call another task."""
 FRAMEWORK_ROUNDS: Final = 200
 """Rounds of the event loop in which an agent or graph gets from one step to the next, before a wait stops it."""
+LIBRARY_GRACE_S: Final = 10.0
+"""Time in which a library in a branch of `ctx.first` gets to its next step, before a wait stops it."""
 _NO_SUCCESS: Final = (
     TerminalOutcome.FAILED,
     TerminalOutcome.CANCELLED,
@@ -67,6 +69,9 @@ class OpenWaits:
         self._considering: asyncio.Task[None] | None = None
         self._idle: asyncio.Future[None] | None = None
         self._is_closed: bool = False
+        self._grace: asyncio.TimerHandle | None = None
+        self._names_at_grace: int | None = None
+        """The number of the handler's steps and waits when the latest grace began."""
 
     async def until_suspended(self, wait: OpenWait, runs_steps: Callable[[], bool]) -> PauseRequested | None:
         """Return how this start of the handler ends, once it only waits; None when it is time to look again."""
@@ -79,7 +84,7 @@ class OpenWaits:
             while wait.look_after_s is not None and not how.done():
                 await asyncio.wait((how,), timeout=wait.look_after_s)
                 # Without steps the handler is about to be suspended, and looks would keep it from that.
-                if not how.done() and runs_steps():
+                if not how.done() and (runs_steps() or self._grace is not None):
                     return None
             return await how
         finally:
@@ -109,6 +114,7 @@ class OpenWaits:
     def close(self) -> None:
         """Wait no more: the handler has ended."""
         self._is_closed = True
+        self._cancel_grace()
         for waiter in self._open.values():
             waiter.how.cancel()
 
@@ -131,6 +137,25 @@ class OpenWaits:
         self._run.pause = pause
         return pause
 
+    def _grants_grace(self, waits: Sequence[_Waiter]) -> bool:
+        """Say whether a library may work on. It gets a new grace after each step."""
+        if self._run.pause is not None or not find_racing_library(self._run, {each.task for each in waits}):
+            self._cancel_grace()
+        elif self._names_at_grace != len(self._steps.names):
+            self._cancel_grace()
+            self._names_at_grace = len(self._steps.names)
+            self._grace = self._run.loop.call_later(LIBRARY_GRACE_S, self._end_grace)
+        return self._grace is not None
+
+    def _cancel_grace(self) -> None:
+        if self._grace is not None:
+            self._grace.cancel()
+            self._grace = None
+
+    def _end_grace(self) -> None:
+        self._grace = None
+        self.consider()
+
     async def _consider(self) -> None:
         await self._steps.sequencer.timers.wait_for_passed()
         # The handler's next call raises the same error.
@@ -142,7 +167,7 @@ class OpenWaits:
                 self._considering = None
                 return
         waits = tuple(self._open.values())
-        if not waits or self._run.is_leaving:
+        if not waits or self._run.is_leaving or self._grants_grace(waits):
             self._considering = None
             return
         name = waits[0].wait.name

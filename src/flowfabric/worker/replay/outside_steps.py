@@ -2,6 +2,9 @@
 
 Only steps keep a handler running. A branch that sleeps or does I/O by itself stands still until the wait has ended,
 and so does a wait whose answer that branch was to request. The warnings change no decision.
+
+An agent or graph also works between its steps, and its user cannot change that. As a branch of `ctx.first` it would
+lose against any time. `find_racing_library` finds such a branch, which then gets some time before the wait begins.
 """
 
 from __future__ import annotations
@@ -25,6 +28,8 @@ _WAIT_FOR: Final = asyncio.wait_for.__code__
 _FRAMES_TO_WAIT_FOR: Final = 3
 """It calls `create_task` through one or two forms of `ensure_future`."""
 _FIRST: Final = "flowfabric.worker.replay.first"
+_COORDINATING: Final = {"anyio", "asyncio", "contextlib", "flowfabric"}
+"""A branch in these packages alone may wait for another branch."""
 _TRACERS: Final = ("opentelemetry.", "sentry_sdk.")
 """They wrap the coroutine of every task."""
 _STANDARD_LIBRARY: Final = PurePath(asyncio.__file__).parents[1]
@@ -50,17 +55,40 @@ def warn_if_cut_off(
             "use ctx.first with a time"
         )
     above.add(run.own_task)  # the creators of threads and of eager tasks may be unknown
-    modules = map(_module_of, _frames_of(run.own_task))
-    app = next((each for each in modules if not each.startswith("flowfabric.")), "").partition(".")[0]
-    for task in (run.own_task, *branches):
-        if task in waiting:
-            continue
-        if work := _work_of(task, app, is_main=task is run.own_task, has_waiting_branch=task in above):
-            TaskLog(run).warning(
-                f"the branch at {work} stands still while the run waits for {name!r}: only steps go on beside a wait. "
-                "Make it a step, or use ctx.sleep"
-            )
-            return
+    app = _package_of(run.own_task)
+    found = (
+        _work_of(task, app, is_main=task is run.own_task, has_waiting_branch=task in above)
+        for task in (run.own_task, *branches)
+        if task not in waiting
+    )
+    if work := next(filter(None, found), "") or find_racing_library(run, waiting):
+        TaskLog(run).warning(
+            f"the branch at {work} stands still while the run waits for {name!r}: only steps go on beside a wait. "
+            "Make it a step, or use ctx.sleep"
+        )
+
+
+def find_racing_library(run: Attempt, waiting: Collection[Task | None]) -> str:
+    """Name a library's function that a branch of `ctx.first` awaits, if none of the `waiting` tasks is below it."""
+    if run.own_task is None or not run.branches:
+        return ""
+    above = set(with_creators(run.branches, waiting))
+    if any(task is not run.own_task and run.branches.get(task) is None for task in above):
+        return ""  # a thread waits, and may belong to any branch
+    app = _package_of(run.own_task)
+    for task in run.branches:
+        frames = _frames_of(task)
+        if task not in above and (top := next(frames, None)) and _module_of(top) == _FIRST:
+            for frame in frames:
+                package = _module_of(frame).partition(".")[0]
+                if package not in _COORDINATING and not is_own_code(frame, app):
+                    return f"{package}.{frame.f_code.co_name}"
+    return ""
+
+
+def _package_of(handler: Task) -> str:
+    modules = map(_module_of, _frames_of(handler))
+    return next((each for each in modules if not each.startswith("flowfabric.")), "").partition(".")[0]
 
 
 def is_out_of_time(creator: FrameType) -> bool:
