@@ -7,6 +7,8 @@ import contextlib
 import re
 from typing import Any
 
+import anyio
+
 from flowfabric import Paused, StepFailed
 from flowfabric.deadlines import drop_error
 from tests.simulator.history import History
@@ -23,6 +25,12 @@ def cut(item: Item) -> list[Item]:
     return [
         each | {"may_be_cut": 1} | ({"items": cut(each)} if "items" in each else {}) for each in item["items"]
     ]
+
+
+@contextlib.asynccontextmanager
+async def _scope(seconds: float):
+    with anyio.move_on_after(seconds):
+        yield
 
 
 class Branching:
@@ -143,7 +151,7 @@ class Branching:
             return await self._until_deadline(item)
         values = []
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(item["timeout"]):
+            async with (_scope if "by_anyio" in item else asyncio.timeout)(item["timeout"]):
                 for each in cut(item):
                     values.append(await self.do(each))
         return values

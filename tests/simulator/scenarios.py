@@ -41,12 +41,14 @@ def draw(seed: str) -> list[Event]:
 
 
 def _with_deadlines(seed: str, events: list[Event]) -> list[Event]:
-    """Give some time limits a fixed end, which has passed for later items or at later starts."""
-    chance = random.Random(f"{seed}/deadlines")
+    """Give some time limits a fixed end, which has passed for later items or at later starts. Others are AnyIO's."""
+    chance, scopes = random.Random(f"{seed}/deadlines"), random.Random(f"{seed}/scopes")
 
     def fix(item: Item) -> Item:
         if item.get("do") == "within" and chance.random() < 0.5:
             item["counts_from"] = chance.choice(["start", "attempt"])
+        elif item.get("do") == "within" and scopes.random() < 0.5:
+            item["by_anyio"] = 1
         return item
 
     return json.loads(json.dumps(events), object_hook=fix)
