@@ -29,5 +29,5 @@ journals name timers after the function that set them, and `timers.timer_behind`
 timeout. `interception` knows by its caller's frame that a limit reads the clock.
 `tests/worker/test_asyncio_internals.py` names the versions of Python on which these hold.
 `cancel_scopes` knows the names of two modules and one method of AnyIO; `tests/worker/test_anyio.py` checks them.
-`outside_steps` reads frames too, but only for its warnings and to put a suspension off.
+`outside_steps` reads frames too, but only for its warnings; `libraries` does so to put a suspension off.
 """

@@ -23,7 +23,8 @@ from flowfabric.contract.suspension import Suspend, SuspensionReason, TimeoutBeh
 from flowfabric.deadlines import cancels_of
 from flowfabric.worker.branches import ROUNDS_BEFORE_PAUSE, start_aside, stop, with_creators
 from flowfabric.worker.errors import HandlerError, PauseRequested
-from flowfabric.worker.replay.outside_steps import find_racing_library, warn_if_cut_off
+from flowfabric.worker.replay.libraries import find_working_library
+from flowfabric.worker.replay.outside_steps import warn_if_cut_off
 
 if TYPE_CHECKING:
     from flowfabric.worker.steps import Steps
@@ -33,7 +34,7 @@ CALLS: Final[set[CodeType]] = set()
 FRAMEWORK_ROUNDS: Final = 200
 """Rounds of the event loop in which an agent or graph gets from one step to the next, before a wait stops it."""
 LIBRARY_GRACE_S: Final = 10.0
-"""Time in which a library in a branch of `ctx.first` gets to its next step, before a wait stops it."""
+"""Time in which an agent or graph in a branch gets to its next step, before a wait stops it."""
 _NO_SUCCESS: Final = (
     TerminalOutcome.FAILED,
     TerminalOutcome.CANCELLED,
@@ -137,9 +138,9 @@ class OpenWaits:
         self._run.pause = pause
         return pause
 
-    def _grants_grace(self, waits: Sequence[_Waiter]) -> bool:
+    def _grants_grace(self, library: str) -> bool:
         """Say whether a library may work on. It gets a new grace after each step."""
-        if self._run.pause is not None or not find_racing_library(self._run, {each.task for each in waits}):
+        if self._run.pause is not None or not library:
             self._cancel_grace()
         elif self._names_at_grace != len(self._steps.names):
             self._cancel_grace()
@@ -167,13 +168,18 @@ class OpenWaits:
                 self._considering = None
                 return
         waits = tuple(self._open.values())
-        if not waits or self._run.is_leaving or self._grants_grace(waits):
+        waiting = {waiter.task for waiter in waits}
+        if (
+            not waits
+            or self._run.is_leaving
+            or self._grants_grace(library := find_working_library(self._run, waiting))
+        ):
             self._considering = None
             return
         name = waits[0].wait.name
         is_endless = all(waiter.wait.expires_at_ms is None for waiter in waits)
         timers = [*self._steps.sequencer.timers.find_set()] if is_endless else ()
-        warn_if_cut_off(self._run, called_by(name) or name, {waiter.task for waiter in waits}, timers)
+        warn_if_cut_off(self._run, called_by(name) or name, waiting, timers, library)
         own, gathered = self._run.own_task, set[str]()
         tasks = with_creators(self._run.branches, (waiter.task for waiter in waits))
         is_in_cleanup = any(map(cancels_of, tasks))

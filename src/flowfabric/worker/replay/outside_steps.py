@@ -2,14 +2,12 @@
 
 Only steps keep a handler running. A branch that sleeps or does I/O by itself stands still until the wait has ended,
 and so does a wait whose answer that branch was to request. The warnings change no decision.
-
-An agent or graph also works between its steps, and its user cannot change that. As a branch of `ctx.first` it would
-lose against any time. `find_racing_library` finds such a branch, which then gets some time before the wait begins.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import traceback
 from collections.abc import Collection, Iterable, Iterator
 from functools import cache
@@ -27,9 +25,7 @@ _LIBRARY_FOLDERS: Final = {"site-packages", "dist-packages"}
 _WAIT_FOR: Final = asyncio.wait_for.__code__
 _FRAMES_TO_WAIT_FOR: Final = 3
 """It calls `create_task` through one or two forms of `ensure_future`."""
-_FIRST: Final = "flowfabric.worker.replay.first"
-_COORDINATING: Final = {"anyio", "asyncio", "contextlib", "flowfabric"}
-"""A branch in these packages alone may wait for another branch."""
+FIRST: Final = "flowfabric.worker.replay.first"
 _TRACERS: Final = ("opentelemetry.", "sentry_sdk.")
 """They wrap the coroutine of every task."""
 _STANDARD_LIBRARY: Final = PurePath(asyncio.__file__).parents[1]
@@ -41,9 +37,9 @@ _WAITS_FOR_BRANCHES: Final = (
 
 
 def warn_if_cut_off(
-    run: Attempt, name: str, waiting: Collection[Task | None], limits: Iterable[Timer]
+    run: Attempt, name: str, waiting: Collection[Task | None], limits: Iterable[Timer], library: str
 ) -> None:
-    """Warn in the run's log of a busy branch, and of time limits around the `waiting` tasks, as a wait begins."""
+    """Warn in the run's log of a busy branch or `library`, and of time limits around the `waiting` tasks."""
     if run.own_task is None or run.is_past:
         return
     branches = run.branches or {}
@@ -55,39 +51,22 @@ def warn_if_cut_off(
             "use ctx.first with a time"
         )
     above.add(run.own_task)  # the creators of threads and of eager tasks may be unknown
-    app = _package_of(run.own_task)
+    app = package_of(run.own_task)
     found = (
         _work_of(task, app, is_main=task is run.own_task, has_waiting_branch=task in above)
         for task in (run.own_task, *branches)
         if task not in waiting
     )
-    if work := next(filter(None, found), "") or find_racing_library(run, waiting):
+    if work := next(filter(None, found), library):
         TaskLog(run).warning(
             f"the branch at {work} stands still while the run waits for {name!r}: only steps go on beside a wait. "
             "Make it a step, or use ctx.sleep"
         )
 
 
-def find_racing_library(run: Attempt, waiting: Collection[Task | None]) -> str:
-    """Name a library's function that a branch of `ctx.first` awaits, if none of the `waiting` tasks is below it."""
-    if run.own_task is None or not run.branches:
-        return ""
-    above = set(with_creators(run.branches, waiting))
-    if any(task is not run.own_task and run.branches.get(task) is None for task in above):
-        return ""  # a thread waits, and may belong to any branch
-    app = _package_of(run.own_task)
-    for task in run.branches:
-        frames = _frames_of(task)
-        if task not in above and (top := next(frames, None)) and _module_of(top) == _FIRST:
-            for frame in frames:
-                package = _module_of(frame).partition(".")[0]
-                if package not in _COORDINATING and not is_own_code(frame, app):
-                    return f"{package}.{frame.f_code.co_name}"
-    return ""
-
-
-def _package_of(handler: Task) -> str:
-    modules = map(_module_of, _frames_of(handler))
+def package_of(handler: Task) -> str:
+    """Return the package of the program that a handler's own task runs."""
+    modules = map(module_of, frames_of(handler))
     return next((each for each in modules if not each.startswith("flowfabric.")), "").partition(".")[0]
 
 
@@ -100,19 +79,19 @@ def is_out_of_time(creator: FrameType) -> bool:
 
 def _work_of(task: Task, app: str, *, is_main: bool, has_waiting_branch: bool) -> str:
     """Name the sleep, thread or library that the program's own code awaits in a task; empty for anything else."""
-    frames = [*_frames_of(task)]
+    frames = [*frames_of(task)]
     if (
         not is_main
         and frames
-        and _module_of(frames[0]).startswith("flowfabric.")
-        and _module_of(frames[0]) != _FIRST
+        and module_of(frames[0]).startswith("flowfabric.")
+        and module_of(frames[0]) != FIRST
     ):
         return ""  # a task of the engine, which may call the program's own stores
     last = max((at for at, frame in enumerate(frames) if is_own_code(frame, app)), default=-1)
-    inner = [frame for frame in frames[last + 1 :] if _module_of(frame) != _FIRST]
-    if not inner or any(_module_of(frame).startswith("flowfabric.") for frame in inner):
+    inner = [frame for frame in frames[last + 1 :] if module_of(frame) != FIRST]
+    if not inner or any(module_of(frame).startswith("flowfabric.") for frame in inner):
         return ""
-    module, place = _module_of(inner[0]), ""
+    module, place = module_of(inner[0]), ""
     if last >= 0:
         place = f" ({PurePath(frames[last].f_code.co_filename).name}:{frames[last].f_lineno})"
     if inner[0].f_code is asyncio.sleep.__code__:
@@ -124,22 +103,26 @@ def _work_of(task: Task, app: str, *, is_main: bool, has_waiting_branch: bool) -
     return f"{package}.{inner[0].f_code.co_name}{place}"
 
 
-def _frames_of(task: Task) -> Iterator[FrameType]:
+def frames_of(task: Task, *, into_generators: bool = False) -> Iterator[FrameType]:
     """Yield the frames of a suspended task, outermost first."""
     awaited: object = task.get_coro()
-    while (frame := getattr(awaited, "cr_frame", None)) is not None:
-        if not _module_of(frame).startswith(_TRACERS):
+    while (frame := getattr(awaited, "cr_frame", None) or getattr(awaited, "ag_frame", None)) is not None:
+        if not module_of(frame).startswith(_TRACERS):
             yield frame
-        awaited = getattr(awaited, "cr_await", None)
+        awaited = getattr(awaited, "cr_await", None) or getattr(awaited, "ag_await", None)
+        if into_generators and type(awaited).__name__.startswith("async_generator_"):
+            # The awaitable of `async for` has no attribute for its generator.
+            awaited = next((each for each in gc.get_referents(awaited) if hasattr(each, "ag_frame")), None)
 
 
-def _module_of(frame: FrameType) -> str:
+def module_of(frame: FrameType) -> str:
+    """Return the name of a frame's module."""
     return str(frame.f_globals.get("__name__"))
 
 
 def is_own_code(frame: FrameType, app: str) -> bool:
     """Say whether a frame is the program's. The package of the task may be installed as libraries are."""
-    package = _module_of(frame).partition(".")[0]
+    package = module_of(frame).partition(".")[0]
     return package == app or (package != "flowfabric" and not _is_library(frame.f_code.co_filename))
 
 

@@ -1,4 +1,4 @@
-"""An agent or graph as a branch of `ctx.first` works between its steps, and must not lose for that."""
+"""An agent or graph in a race works between its steps, and must not lose for that."""
 
 from __future__ import annotations
 
@@ -30,26 +30,39 @@ async def count(state: State) -> State:
     return {"count": state["count"] + 1}
 
 
-def run_graph(seconds: float):
+def graph_of(seconds: float):
     async def route(state: State) -> list[str]:
         await asyncio.sleep(seconds)  # sleeps: by virtual time
         return ["count"] * (state["count"] < 2)
 
     graph = StateGraph(State).add_node("count", once(count))
     graph.add_conditional_edges(START, route).add_conditional_edges("count", route)
-    return graph.compile().ainvoke({"count": 0})
+    return graph.compile()
 
 
-def run_agent(seconds: float):
+def agent_of(seconds: float):
     async def instruct() -> str:
         return await asyncio.sleep(seconds, "be brief")  # sleeps: by virtual time
 
-    return Agent(Model(), name="agent", instructions=instruct, capabilities=[FlowFabricDurability()]).run(
-        "hi"
-    )
+    return Agent(Model(), name="agent", instructions=instruct, capabilities=[FlowFabricDurability()])
 
 
-LIBRARIES = {"langgraph": run_graph, "pydantic_ai": run_agent}
+async def stream_graph(seconds: float) -> None:
+    async for _ in graph_of(seconds).astream({"count": 0}):
+        pass
+
+
+async def stream_agent(seconds: float) -> None:
+    async with agent_of(seconds).run_stream("hi") as result:
+        await result.get_output()
+
+
+LIBRARIES = {
+    "graph": lambda seconds: graph_of(seconds).ainvoke({"count": 0}),
+    "agent": lambda seconds: agent_of(seconds).run("hi"),
+    "streamed graph": stream_graph,
+    "streamed agent": stream_agent,
+}
 pytestmark = pytest.mark.parametrize("library", LIBRARIES)
 
 
@@ -80,3 +93,27 @@ async def test_a_slow_library_frees_the_worker_with_a_warning(ff, library) -> No
     assert await run.state == "suspended"
     (line,) = [line.text async for line in Client(ff.backend).run(run.id).log(follow=False)]
     assert "stands still" in line
+
+
+@app.task
+async def has_a_stop_button(ctx: Context, library: str) -> bool:
+    work, stop = map(asyncio.create_task, (LIBRARIES[library](1), ctx.wait_for_signal("stop", timeout="1h")))
+    await asyncio.wait((work, stop), return_when=asyncio.FIRST_COMPLETED)
+    stop.cancel()
+    await ctx.sleep("nap", 60)
+    return stop.cancelled() and not work.exception()
+
+
+async def test_it_wins_a_race_of_asyncio(ff, library) -> None:
+    assert await (await ff.submit(has_a_stop_button, library)).result()
+
+
+@app.task
+async def listens_meanwhile(ctx: Context, library: str) -> bool:
+    stop = asyncio.create_task(ctx.wait_for_signal("stop", timeout="1h"))
+    await LIBRARIES[library](1)
+    return stop.cancel()
+
+
+async def test_it_ends_beside_a_wait_in_the_background(ff, library) -> None:
+    assert await (await ff.submit(listens_meanwhile, library)).result()
