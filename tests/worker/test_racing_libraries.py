@@ -63,7 +63,7 @@ LIBRARIES = {
     "streamed graph": stream_graph,
     "streamed agent": stream_agent,
 }
-pytestmark = pytest.mark.parametrize("library", LIBRARIES)
+each_library = pytest.mark.parametrize("library", LIBRARIES)
 
 
 @app.task
@@ -77,16 +77,19 @@ async def races(ctx: Context, library: str, seconds: float, late: float = 3600) 
 @pytest.mark.parametrize(
     ("seconds", "late", "winner"), [(0.001, 3600, "work"), (8, 3600, "work"), (8, 3, "late")]
 )
+@each_library
 async def test_the_faster_branch_wins(ff, library, seconds, late, winner) -> None:
     assert await (await ff.submit(races, library, seconds, late)).result() == winner
 
 
+@each_library
 async def test_a_signal_arrives_meanwhile(ff, library) -> None:
     run = await ff.submit(races, library, 8)
     await run.signal("stop")
     assert await run.result() == "stop"
 
 
+@each_library
 async def test_a_slow_library_frees_the_worker_with_a_warning(ff, library) -> None:
     run = await ff.submit(races, library, 100)
     await ff.advance(seconds=11)
@@ -104,6 +107,7 @@ async def has_a_stop_button(ctx: Context, library: str) -> bool:
     return stop.cancelled() and not work.exception()
 
 
+@each_library
 async def test_it_wins_a_race_of_asyncio(ff, library) -> None:
     assert await (await ff.submit(has_a_stop_button, library)).result()
 
@@ -115,5 +119,22 @@ async def listens_meanwhile(ctx: Context, library: str) -> bool:
     return stop.cancel()
 
 
+@each_library
 async def test_it_ends_beside_a_wait_in_the_background(ff, library) -> None:
     assert await (await ff.submit(listens_meanwhile, library)).result()
+
+
+@app.task
+async def waits_inside(ctx: Context, place: str) -> None:
+    async def wait(state: State) -> None:
+        await ctx.first("reply", answer=ctx.wait_for_signal("go"), late="1h")
+
+    if place == "node":
+        await StateGraph(State).add_node(wait).add_edge(START, "wait").compile().ainvoke({"count": 0})
+    async with agent_of(0).run_stream("hi"):
+        await wait({"count": 0})
+
+
+@pytest.mark.parametrize("place", ["node", "open stream"])
+async def test_an_idle_one_frees_the_worker_at_once(ff, place) -> None:
+    assert await (await ff.submit(waits_inside, place)).state == "suspended"

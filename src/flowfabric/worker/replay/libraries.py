@@ -17,7 +17,7 @@ _COORDINATING: Final = {"anyio", "asyncio", "contextlib", "flowfabric"}
 """A branch in these packages alone may wait for another branch."""
 _FRAMEWORKS: Final = ("langchain_core.", "langgraph.", "pydantic_ai.", "pydantic_graph.")
 _ENTRY_POINTS: Final = {"langgraph.ainvoke", "pydantic_ai.run"}
-"""A task that begins with another function of a framework may idle in the background."""
+"""A task that begins with another function of a framework, or in a private module, may idle in the background."""
 
 
 def find_working_library(run: Attempt, waiting: Collection[Task | None]) -> str:
@@ -39,7 +39,8 @@ def find_working_library(run: Attempt, waiting: Collection[Task | None]) -> str:
         if module_of(top) == FIRST and task not in above:
             return call
         is_outermost = in_frameworks.intersection(with_creators(branches, [task])) == {task}
-        is_programs = task is own or call in _ENTRY_POINTS or is_own_code(top, app)
+        is_entry = call in _ENTRY_POINTS and not module_of(top).startswith("pydantic_ai._")
+        is_programs = task is own or is_entry or is_own_code(top, app)
         if is_outermost and is_programs and task not in with_inner_wait:
             return call
     return ""
