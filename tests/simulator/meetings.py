@@ -17,7 +17,16 @@ def runs_for(events: list[Event]) -> list[Event]:
         *_writes_at_failovers(events),
         *_partly_undone_call(events),
         *_line_before_a_wait(events),
+        *_queue_at_a_gate(events),
     ]
+
+
+def _queue_at_a_gate(events: list[Event]) -> list[Event]:
+    """Return so many runs behind one quota that hiccups hit some of their claims."""
+    plan = [{"do": "idle", "name": "dawdle", "seconds": 0.5}]
+    run = {"act": "submit", "namespace": "default", "kind": "gated", "t": 0, "plan": plan}
+    has_hiccups = any(each.get("fault") == "hiccups" for each in events)
+    return [run | {"id": f"queued{number}"} for number in range(30)] * has_hiccups
 
 
 def _line_before_a_wait(events: list[Event]) -> list[Event]:
