@@ -50,6 +50,8 @@ BEGIN
     THEN
         RETURN NULL;
     END IF;
+    PERFORM ff._catch_up('ff.route_id_seq', max(r.id)), ff._catch_up('ff.route_revision', max(r.revision))
+        FROM ff.route r;
     INSERT INTO ff.route (namespace, lane, route, kind, required, created_at_ms)
         VALUES (p_namespace, p_lane, p_route, p_kind, p_required, p_now)
         RETURNING id INTO found_id;

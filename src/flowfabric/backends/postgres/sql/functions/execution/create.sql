@@ -21,7 +21,7 @@ DECLARE
     now bigint := ff.now_ms();
     how_many integer := cardinality(p_ids);
     has_keys boolean := cardinality(array_remove(p_keys, NULL)) > 0;
-    seqs bigint[] := ARRAY(SELECT nextval('ff.execution_seq') FROM generate_series(1, how_many));
+    seqs bigint[] := ff._execution_numbers(how_many);
     waiting text := ff.public_state(ff.eligible_vector('pending_first_attempt'));
     delayed text := ff.public_state(ff.delayed_vector('waiting_for_delay', 'pending_first_attempt'));
     shapes text[] := '{}';
@@ -133,8 +133,8 @@ BEGIN
     -- The others one by one, in their order.
     FOR item IN
         SELECT i.at::integer AS at, i.shape, i.key, i.delay, e.seq IS NOT NULL AS is_made
-        FROM unnest(seqs, p_shapes, p_keys, p_delays) WITH ORDINALITY AS i(seq, shape, key, delay, at)
-        LEFT JOIN ff.execution e ON e.seq = i.seq
+        FROM unnest(seqs, p_ids, p_shapes, p_keys, p_delays) WITH ORDINALITY AS i(seq, id, shape, key, delay, at)
+        LEFT JOIN ff.execution e ON e.seq = i.seq AND e.id = i.id
         ORDER BY i.at
     LOOP
         at := item.at;
