@@ -5,12 +5,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import importlib
 import logging
 import os
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Generator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import partial
 from inspect import Parameter, Signature
@@ -70,7 +72,8 @@ def keep_logging() -> None:
 def app_of() -> App:
     """Make an app of the project's tasks."""
     if not apps.ready:
-        django.setup()
+        with _outside_of_the_loop():
+            django.setup()
     if _root_logging:
         logging.root.handlers, level = _root_logging.pop()
         logging.root.setLevel(level)
@@ -78,7 +81,9 @@ def app_of() -> App:
     served = {each.alias for each in find_backends(alias)} if alias else None
     app = App("django")
     make_task: Any = app.task
-    for task in _find_tasks():
+    with _outside_of_the_loop():
+        tasks = _find_tasks()
+    for task in tasks:
         options = options_of(task)
         if served is not None and task.backend not in served:  # its own store has its schedule
             options = {name: value for name, value in options.items() if name not in _SCHEDULING}
@@ -96,6 +101,19 @@ def app_of() -> App:
             "no installed application has a module `tasks` with a task for flowfabric.django.Backend"
         )
     return app
+
+
+@contextmanager
+def _outside_of_the_loop() -> Generator[None]:
+    """Hide the event loop of a command. Forms and views may query at import, which Django refuses inside of one."""
+    loop = asyncio._get_running_loop()
+    if loop is not None:
+        asyncio.set_event_loop(loop)
+    asyncio._set_running_loop(None)
+    try:
+        yield
+    finally:
+        asyncio._set_running_loop(loop)
 
 
 def _find_tasks() -> list[Task]:
