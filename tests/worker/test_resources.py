@@ -174,3 +174,31 @@ async def test_one_that_has_ended_is_made_again(rig: Rig, how: str) -> None:
         (breaks.set if how == "fails" else tasks[0].cancel)()
         await asyncio.wait(tasks)
         assert (await rig.run(use)).result.data == b"2"
+
+
+@pytest.mark.parametrize("drain_s", [0, 3_600])
+async def test_one_that_hangs_while_it_closes_is_cancelled(rig: Rig, monkeypatch, drain_s) -> None:
+    monkeypatch.setattr("flowfabric.worker.runtime.SETTLE_GRACE_S", 0.01)
+    app, closes, closed = App("hanging"), asyncio.Event(), []
+    app.task(name="nothing")(lambda: None)
+
+    @app.resource
+    async def outer() -> AsyncIterator[str]:
+        try:
+            yield ""
+        finally:
+            closed.append("outer")
+
+    @app.resource
+    async def inner() -> AsyncIterator[int]:
+        yield 1
+        closes.set()
+        await asyncio.Event().wait()
+
+    async with asyncio.timeout(20), Worker(rig.stores, app, drain_timeout=drain_s) as worker:
+        stopping = asyncio.create_task(worker.stop())
+        await closes.wait()
+        if drain_s:
+            worker.request_stop()
+        await stopping
+    assert closed == ["outer"]

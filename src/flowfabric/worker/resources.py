@@ -118,10 +118,14 @@ class Resources:
             if not self._closing.is_set():
                 self._opening = None
 
-    async def close(self) -> None:
-        """Leave all of them, the last one first. One that is still being made is cancelled."""
+    def begin_closing(self) -> asyncio.Task[None] | None:
+        """Return the task that leaves all of them, the last one first. One that is still being made is cancelled."""
         self._closing.set()
-        if self._keeper is not None:
-            if self._opening is not None and not self._opening.done():
-                self._keeper.cancel()
-            await asyncio.wait((self._keeper,))
+        if self._keeper is not None and self._opening is not None and not self._opening.done():
+            self._keeper.cancel()
+        return self._keeper
+
+    async def close(self) -> None:
+        """Leave all of them, however long that takes."""
+        if (closing := self.begin_closing()) is not None:
+            await asyncio.wait((closing,))
