@@ -67,6 +67,7 @@ def test_a_module_inside_a_package(tmp_path: Path) -> None:
         ("1 / 0", "loading_it.py", AppBroken, r"ZeroDivisionError.*loading_it.py:1"),
         ("def f(:", "loading_it.py", AppBroken, r"loading_it.py:1"),
         ("import nothing_like_this", "loading_it.py", AppBroken, "nothing_like_this"),
+        ("import asyncio; asyncio.get_running_loop()", "loading_it.py", AppBroken, "@app.resource"),
         ("raise SystemExit(3)", "loading_it.py", AppBroken, "SystemExit"),
     ],
 )
@@ -77,6 +78,12 @@ def test_what_cannot_be_loaded_is_explained(
     (tmp_path / "loading_it.py").write_text(text)
     with pytest.raises(error, match=part):
         load_app(reference)
+
+
+async def test_a_loop_at_import_is_explained(tmp_path: Path) -> None:
+    (tmp_path / "loading_it.py").write_text("import asyncio; asyncio.run(None)")
+    with pytest.raises(AppBroken, match=r"loading_it.py:1.*@app.resource"):
+        load_app("loading_it.py")
 
 
 def test_a_file_named_like_a_module_is_not_taken_for_it(tmp_path: Path) -> None:

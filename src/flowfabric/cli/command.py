@@ -25,6 +25,7 @@ import typer
 from flowfabric.cli import exits, output, target
 from flowfabric.cli.options import option
 from flowfabric.contract.errors import FlowFabricError, Misuse, Unavailable
+from flowfabric.event_loops import find_loop_factory
 
 if TYPE_CHECKING:
     from flowfabric.client.facade import Client
@@ -233,7 +234,7 @@ def conduct(session: Session, body: Callable[[], Awaitable[int | None]], *, stay
             await session.close()
 
     try:
-        with asyncio.Runner(loop_factory=_fast_loop() if stays else None) as runner:
+        with asyncio.Runner(loop_factory=find_loop_factory() if stays else None) as runner:
             status = runner.run(run())
     except BrokenPipeError:
         raise
@@ -242,15 +243,6 @@ def conduct(session: Session, body: Callable[[], Awaitable[int | None]], *, stay
             traceback.print_exc(file=sys.stderr)
         return exits.report(_as_ours(error), as_json=session.as_json, command=session.command)
     return status or exits.Exit.DONE
-
-
-def _fast_loop() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    """Return the factory of uvloop's event loop, where it is installed."""
-    try:
-        from uvloop import new_event_loop
-    except ImportError:
-        return None
-    return new_event_loop
 
 
 def _as_ours(error: Exception) -> FlowFabricError:

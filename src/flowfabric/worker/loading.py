@@ -11,12 +11,14 @@ import inspect
 import os
 import re
 import sys
+import sysconfig
 import traceback
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Final, cast
 
 from flowfabric.contract.errors import FlowFabricError, Misuse
+from flowfabric.event_loops import LOOP_VARIABLE
 from flowfabric.worker.app import App
 from flowfabric.worker.errors import place_of
 from flowfabric.worker.options import suggest
@@ -25,6 +27,14 @@ from flowfabric.worker.task import AnyTask, Task
 WATCHED_FILES_MAX: Final = 2_000
 _SKIPPED: Final = frozenset(
     {"site-packages", "dist-packages", "node_modules", "__pycache__", "build", "dist"}
+)
+_LIBRARIES: Final = tuple(sysconfig.get_path(each) for each in ("stdlib", "purelib", "platlib"))
+_ADVICE: Final = (
+    (r"uvloop\.Loop", f"set {LOOP_VARIABLE}=asyncio"),
+    (
+        "running event loop|loop is (already )?running|from an async context",
+        "an app is imported both inside and outside of event loops, so move this into an @app.resource or a task",
+    ),
 )
 
 
@@ -167,11 +177,11 @@ def _explain_failure(reference: str, error: BaseException) -> AppBroken:
         for frame in traceback.extract_tb(error.__traceback__)
         if "importlib" not in frame.filename and frame.filename != __file__
     ]
+    own = [frame for frame in own if not frame.filename.startswith(_LIBRARIES)] or own
     where = f" ({own[-1].filename}:{own[-1].lineno})" if own else ""
     meant = suggest(error, inspect.signature(App.task).parameters)
-    return AppBroken(
-        f"{reference} cannot be loaded: {type(error).__name__}: {error}{meant}{where}: repair it and try again"
-    )
+    advice = next((each for sign, each in _ADVICE if re.search(sign, str(error))), "repair it and try again")
+    return AppBroken(f"{reference} cannot be loaded: {type(error).__name__}: {error}{meant}{where}: {advice}")
 
 
 def _find_other_encoding(reference: str, error: BaseException) -> str | None:
