@@ -212,7 +212,8 @@ def _inspect(path: Path) -> bool:
     version = int.from_bytes(header[60:64], "big")
     if application_id != APPLICATION_ID:
         raise Misuse(
-            f"{path} is a SQLite file of another application, not a FlowFabric store. Name another file"
+            f"{path} is a SQLite file of another application, not a FlowFabric store. Name another file. "
+            "For a store that was copied by .dump or .clone, see docs/concepts/operating-sqlite.md"
         )
     if version > len(MIGRATIONS):
         raise migrations.newer(version, len(MIGRATIONS))
@@ -354,7 +355,10 @@ def open_writer(
         try:
             if target.path is None and hasattr(connection, "deserialize"):
                 _copy_empty_store(connection, partitions or PartitionCounts(), now_ms)
-            return connection, prepare(connection, target.url, partitions, now_ms)
+            header = prepare(connection, target.url, partitions, now_ms)
+            if not _drop_statistics(connection):
+                return connection, header
+            connection.close()  # it has loaded them
         except NotAlone:
             connection.close()
             if time.monotonic() > deadline:
@@ -364,6 +368,19 @@ def open_writer(
             raise
         # Others may be waiting for the same, each with the file open: sooner or later one is alone.
         time.sleep(random.random() * 0.1)  # noqa: S311 (jitter, no secret)
+
+
+def _drop_statistics(connection: sqlite3.Connection) -> bool:
+    """Undo another program's ANALYZE. Plans for a store that was small then would read whole tables for good."""
+    tables = connection.execute(_SQL["statistics"]).fetchall()
+    try:
+        for (table,) in tables:
+            connection.execute(_SQL["busy_timeout"])
+            connection.execute(f"DROP TABLE IF EXISTS {table}")
+    except sqlite3.OperationalError:  # the file is busy, full or read-only, and works all the same
+        connection.execute(_SQL["busy_timeout_none"])
+        return False
+    return bool(tables)
 
 
 def _copy_empty_store(connection: sqlite3.Connection, partitions: PartitionCounts, now_ms: int) -> None:

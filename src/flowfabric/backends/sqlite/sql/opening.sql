@@ -84,6 +84,9 @@ SELECT count(*) FROM execution;
 -- name: has_ledger
 SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = 'migration';
 
+-- name: statistics
+SELECT name FROM sqlite_master WHERE type = 'table' AND name IN ('sqlite_stat1', 'sqlite_stat4');
+
 -- name: create_ledger
 CREATE TABLE migration (
     number INTEGER PRIMARY KEY,
