@@ -64,7 +64,7 @@ class SchemaState(msgspec.Struct, frozen=True, kw_only=True):
     applied: dict[int, str] = {}
     """Checksums of the migrations, by number."""
     content_hash: str | None = None
-    """Of the functions; None: none were applied."""
+    """Of the functions; None: none were applied under this name of the schema."""
     version: str = ""
     """Of the FlowFabric that applied the functions."""
     layout: Layout | None = None
@@ -159,7 +159,7 @@ def plan(
     if sorted(stored.applied) != list(range(1, len(stored.applied) + 1)) or stored.layout is None:
         raise Misuse(
             f"schema {schema} is unfinished (its ledger has gaps, or it does not say what it is): restore a backup, or "
-            "name another schema (?schema=)"
+            "name another schema (?schema=). If row-level security hides its rows from this role, disable that"
         )
     accepted = {function_set(manual_clock=manual_clock).content_hash}
     if not manual_clock:
@@ -191,7 +191,7 @@ def check(stored: SchemaState, found: Plan, schema: str) -> bool:
         )
     if not stored.is_owner:
         raise Misuse(
-            f"the store's functions are those of another version, and this role may not replace them: {ADVICE}"
+            f"the store's functions are those of another version or schema, and this role may not replace them: {ADVICE}"
         )
     return True
 

@@ -73,7 +73,12 @@ FROM (SELECT $1::text AS name) AS asked LEFT JOIN pg_catalog.pg_namespace AS n O
 SELECT number, checksum FROM ff.migration ORDER BY number;
 
 -- name: read_functions
-SELECT content_hash, version FROM ff.function_set;
+-- Functions name their schema. After it was renamed they would write to the store that has the former name now.
+SELECT version, CASE WHEN EXISTS (
+    SELECT FROM pg_catalog.pg_proc AS p JOIN pg_catalog.pg_class AS c ON c.relnamespace = p.pronamespace
+    WHERE c.oid = 'ff.function_set'::regclass AND p.proname = 'execution_create' AND strpos(p.prosrc, ' ff.now_ms()') > 0
+) THEN content_hash END AS content_hash
+FROM ff.function_set;
 
 -- name: read_store
 -- An older store has no retention of its own.

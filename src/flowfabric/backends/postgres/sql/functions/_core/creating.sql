@@ -1,13 +1,20 @@
 -- Creating: routes, and the rows of new executions. A shape is what many creates have in common, as JSON: where they
 -- belong, what functions need of their policies, and the stamp of the kind's defaults that the caller went by.
 
--- Give a new route its revision. This runs when the transaction that made it commits, so that revisions grow in the order
--- of commits, however long a transaction was; from here to the end of the commit others wait for their turn.
+-- Give routes their revisions. Others wait for their turn until the commit, so revisions grow in the order of commits.
+CREATE FUNCTION ff._number_routes() RETURNS void
+LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM pg_advisory_xact_lock(hashtext('ff.route_revision'), 0);
+    UPDATE ff.route SET revision = nextval('ff.route_revision') WHERE revision IS NULL;
+END
+$$;
+
+-- This runs at the commit of a new route, so that a long transaction holds no other up.
 CREATE FUNCTION ff._settle_route() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER SET search_path TO pg_catalog, pg_temp AS $$
 BEGIN
-    PERFORM pg_advisory_xact_lock(hashtext('ff.route_revision'), 0);
-    UPDATE ff.route SET revision = nextval('ff.route_revision') WHERE id = NEW.id;
+    PERFORM ff._number_routes();
     RETURN NULL;
 END
 $$;
@@ -55,6 +62,13 @@ BEGIN
     INSERT INTO ff.route (namespace, lane, route, kind, required, created_at_ms)
         VALUES (p_namespace, p_lane, p_route, p_kind, p_required, p_now)
         RETURNING id INTO found_id;
+    -- Bulk loads and migration tools turn triggers off.
+    IF current_setting('session_replication_role') = 'replica' OR NOT EXISTS (
+        SELECT FROM pg_catalog.pg_trigger t
+        WHERE t.tgrelid = 'ff.route'::regclass AND t.tgname = 'route_settled' AND t.tgenabled IN ('O', 'A')
+    ) THEN
+        PERFORM ff._number_routes();
+    END IF;
     PERFORM ff._announce_catalog();
     RETURN found_id;
 END

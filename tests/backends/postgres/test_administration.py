@@ -1,4 +1,4 @@
-"""Logical replication copies tables that have a key, and no sequence."""
+"""A store after logical replication, which copies no sequence, after a rename, and without triggers."""
 
 import asyncio
 
@@ -10,6 +10,7 @@ from flowfabric.contract.change import ChangeRead
 from tests.backends.postgres.test_changes import lines
 from tests.backends.postgres.work import opened
 from tests.backends.working import claim, create
+from tests.postgres import session
 
 
 def set_sequences_back(node, *, is_used):
@@ -63,3 +64,38 @@ async def test_plain_serializable_enqueues_do_not_conflict(node):
             for line in (one, other, one):
                 await flowfabric.enqueue(line, "k")
         assert node.one("SELECT count(*) FROM ff.execution") == 4
+
+
+@pytest.mark.parametrize(("former", "name"), [("ff", "old"), ("staff", "ff")])
+async def test_a_renamed_store_leaves_its_successor_alone(former, name):
+    with session.own_database() as url:
+        async with opened(f"{url}?schema={former}") as (store,):
+            made = {await create(store)}
+        async with lines(url) as (line, _):
+            await line.execute(f"ALTER SCHEMA {former} RENAME TO {name}")
+        async with (
+            opened(f"{url}?schema={former}") as (successor,),
+            opened(f"{url}?schema={name}") as (store,),
+        ):
+            made.add(await create(store))
+            assert not await claim(successor)
+            assert {each.execution_id for each in await claim(store, max_tasks=10)} == made
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "SET session_replication_role = replica",
+        "ALTER TABLE ff.route DISABLE TRIGGER ALL",
+        "DROP TRIGGER route_settled ON ff.route",
+        "UPDATE ff.route SET revision = NULL",  # as earlier versions left it
+    ],
+)
+async def test_runs_are_claimed_without_triggers(statement):
+    with session.own_database() as url:
+        async with opened(url) as (store,), lines(url) as (line, _):
+            made = {await create(store)}
+            await line.execute(statement)
+            async with line.transaction():
+                made.add((await flowfabric.enqueue(line, "new")).id)
+            assert {each.execution_id for each in await claim(store, max_tasks=10)} == made
