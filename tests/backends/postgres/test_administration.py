@@ -88,7 +88,6 @@ async def test_a_renamed_store_leaves_its_successor_alone(former, name):
         "SET session_replication_role = replica",
         "ALTER TABLE ff.route DISABLE TRIGGER ALL",
         "DROP TRIGGER route_settled ON ff.route",
-        "UPDATE ff.route SET revision = NULL",  # as earlier versions left it
     ],
 )
 async def test_runs_are_claimed_without_triggers(statement):
@@ -99,3 +98,18 @@ async def test_runs_are_claimed_without_triggers(statement):
             async with line.transaction():
                 made.add((await flowfabric.enqueue(line, "new")).id)
             assert {each.execution_id for each in await claim(store, max_tasks=10)} == made
+
+
+async def test_fsck_names_the_repair_of_a_route_without_revision(node):
+    async with opened(node.url) as (store,):
+        made = await create(store)
+        node.call("UPDATE ff.route SET revision = NULL")
+        (finding,) = (await store.maintenance.fsck()).findings
+        node.call(finding.message.partition(" run ")[2])
+        assert [each.execution_id for each in await claim(store)] == [made]
+
+
+@pytest.mark.parametrize("keyword", ["default", "loop"])
+async def test_a_keyword_is_no_schema(keyword):
+    with session.own_database() as url, pytest.raises(flowfabric.Misuse, match=f"{keyword} is a keyword"):
+        await flowfabric.connect(f"{url}?schema={keyword}")

@@ -137,6 +137,11 @@ def is_forbidden(error: BaseException) -> bool:
     return sqlstate_of(error) == "42501"
 
 
+def is_bad_syntax(error: BaseException) -> bool:
+    """Say whether the server cannot parse a statement."""
+    return sqlstate_of(error) == "42601"
+
+
 def is_other_signature(error: BaseException) -> bool:
     """Say whether a function cannot be replaced because its parameters or what it returns are others."""
     return sqlstate_of(error) == "42P13"

@@ -21,7 +21,7 @@ from flowfabric.backends import assets, migrations
 from flowfabric.backends.migrations import Migration
 from flowfabric.backends.postgres import functions, presence
 from flowfabric.backends.postgres.driver import ERRORS, Connection
-from flowfabric.backends.postgres.errors import is_forbidden
+from flowfabric.backends.postgres.errors import is_bad_syntax, is_forbidden
 from flowfabric.backends.postgres.functions import PACKAGE, FunctionSet
 from flowfabric.contract import limits
 from flowfabric.contract.errors import Misuse
@@ -245,6 +245,8 @@ async def migrate(
                 raise Misuse(f"this role may not let {row['role']} use the store: {ADVICE}")
             return found
     except ERRORS as error:
+        if is_bad_syntax(error) and schema != functions.SCHEMA_DEFAULT:
+            raise Misuse(f"{schema} is a keyword of Postgres ({error}): name another schema") from error
         if not is_forbidden(error):
             raise
         raise Misuse(f"this role may not do that ({error}): {ADVICE}") from error

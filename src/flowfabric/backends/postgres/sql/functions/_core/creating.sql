@@ -1,12 +1,12 @@
 -- Creating: routes, and the rows of new executions. A shape is what many creates have in common, as JSON: where they
 -- belong, what functions need of their policies, and the stamp of the kind's defaults that the caller went by.
 
--- Give routes their revisions. Others wait for their turn until the commit, so revisions grow in the order of commits.
-CREATE FUNCTION ff._number_routes() RETURNS void
+-- Give a route its revision. Others wait for their turn until the commit, so revisions grow in the order of commits.
+CREATE FUNCTION ff._number_route(p_id integer) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM pg_advisory_xact_lock(hashtext('ff.route_revision'), 0);
-    UPDATE ff.route SET revision = nextval('ff.route_revision') WHERE revision IS NULL;
+    UPDATE ff.route SET revision = nextval('ff.route_revision') WHERE id = p_id;
 END
 $$;
 
@@ -14,7 +14,7 @@ $$;
 CREATE FUNCTION ff._settle_route() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER SET search_path TO pg_catalog, pg_temp AS $$
 BEGIN
-    PERFORM ff._number_routes();
+    PERFORM ff._number_route(NEW.id);
     RETURN NULL;
 END
 $$;
@@ -67,7 +67,7 @@ BEGIN
         SELECT FROM pg_catalog.pg_trigger t
         WHERE t.tgrelid = 'ff.route'::regclass AND t.tgname = 'route_settled' AND t.tgenabled IN ('O', 'A')
     ) THEN
-        PERFORM ff._number_routes();
+        PERFORM ff._number_route(found_id);
     END IF;
     PERFORM ff._announce_catalog();
     RETURN found_id;
