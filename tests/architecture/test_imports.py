@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 import sys
 from pathlib import Path
 from typing import Final
@@ -72,3 +73,10 @@ def test_rules_are_pure(path: Path) -> None:
         or isinstance(node, ast.Global)
     ]
     assert not found, "\n".join(found)
+
+
+def test_the_shared_random_generator_is_left_to_tasks() -> None:
+    """`flowfabric.chance` has the reason."""
+    shared = re.compile(r"\brandom\.[a-z_]+\(|^from random import (?!Random$)", re.MULTILINE)
+    sources = [path for path in files(SRC, ".py") if "demo" not in path.relative_to(SRC).parts]
+    assert not [relative(path) for path in sources if shared.search(path.read_text("utf-8"))]

@@ -22,6 +22,7 @@ from collections.abc import Callable, Coroutine
 from heapq import heappop, heappush
 from typing import Any, ClassVar
 
+from flowfabric.chance import CHANCE
 from flowfabric.virtual_time import VirtualLoop
 
 EPOCH_S = 1_700_000_000.0
@@ -191,7 +192,7 @@ class Loop(VirtualLoop):
         Loop.current = self
         self.serial = itertools.count(1)
         self.entropy = random.Random(f"{seed}/system")
-        random.seed(f"{seed}/random")
+        CHANCE.seed(f"{seed}/random")
         self.epoch_s = EPOCH_S
         """The wall clock at time 0."""
         self._timers: list[tuple[float, int, Handle]] = []

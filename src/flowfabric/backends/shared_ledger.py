@@ -11,7 +11,6 @@ nothing before it writes.
 from __future__ import annotations
 
 import asyncio
-import random
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
@@ -24,6 +23,7 @@ from flowfabric.backends.background import CLOSED
 from flowfabric.backends.clock import Clock
 from flowfabric.backends.deciding import DecisionRequest
 from flowfabric.backends.pending_changes import Change, CommitResult, Draft, LoadedRuns
+from flowfabric.chance import CHANCE
 from flowfabric.contract.documents import Wanted
 from flowfabric.contract.errors import OutcomeUnknown, Unavailable, own_copy
 from flowfabric.contract.fairness import Placing, placing
@@ -155,7 +155,7 @@ class SharedLedger:
             if outcomes is not None:
                 return outcomes
             # sleeps: others are at it, too
-            await asyncio.sleep(random.random() * PAUSE_MAX_S * (tries + 1) / LOCKED_AFTER)  # noqa: S311 -- no secret
+            await asyncio.sleep(CHANCE.random() * PAUSE_MAX_S * (tries + 1) / LOCKED_AFTER)
         outcomes = None
         async with self._records.lock(_executions_of(callers)) as records:
             while outcomes is None and time.monotonic() < until:

@@ -13,10 +13,10 @@ import os
 import time
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from random import choice
 from typing import Final
 from uuid import UUID
 
+from flowfabric.chance import CHANCE
 from flowfabric.contract import limits
 from flowfabric.contract.backend import Backend
 from flowfabric.contract.durations import text_ms
@@ -167,7 +167,7 @@ async def _renew_token(backend: Backend, storage: Storage) -> bool:
     token = mint_uuid()[:13]
     for _ in range(TRIES):
         # Other servers of the store may do the same now. None may overwrite the token that is in the place.
-        tag = choice([name for name in _TAGS if not found or known.get(name) != found])  # noqa: S311 -- no secret
+        tag = CHANCE.choice([name for name in _TAGS if not found or known.get(name) != found])
         await backend.execution.set_tags(ExecutionSetTags(execution_id=keeper, tags={tag: token}))
         await storage.write(_TOKEN, one(token.encode()), len(token))
         known = await _known_tokens(backend, keeper)

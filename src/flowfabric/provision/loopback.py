@@ -7,7 +7,6 @@ not come up, the end of its log is told.
 
 from __future__ import annotations
 
-import random
 import signal
 import socket
 import time
@@ -16,6 +15,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import ClassVar, Final, Self
 
+from flowfabric.chance import CHANCE
 from flowfabric.contract.errors import Unavailable
 from flowfabric.provision.processes import BoundProcess
 
@@ -47,7 +47,7 @@ def is_free(port: int) -> bool:
 def free_port() -> int:
     """Return a loopback port that nobody listens on now."""
     for _ in range(PORTS_TRIED):
-        port = random.choice(PORTS)  # noqa: S311 -- not a secret
+        port = CHANCE.choice(PORTS)
         if is_free(port):
             return port
     raise Unavailable(f"no free port in {PORTS_TRIED} tries from {PORTS.start} to {PORTS.stop - 1}")

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import math
-import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import cached_property
 from typing import Any, Final, TypeVar
 
+from flowfabric.chance import CHANCE
 from flowfabric.contract.backend import Stores
 from flowfabric.contract.errors import (
     ExecutionNotActive,
@@ -205,7 +205,7 @@ def _name_of(command: Any) -> str:
 def pause_s(tries: int, longest_s: float = PAUSE_MAX_S) -> float:
     """Return how long to wait after that many failures in a row: doubling, bounded, half to all of it by chance."""
     bound = min(longest_s, FIRST_PAUSE_S * 2.0 ** min(tries, 16))
-    return bound * (0.5 + random.random() / 2)  # noqa: S311 -- spreads load, protects nothing
+    return bound * (0.5 + CHANCE.random() / 2)
 
 
 def renewal_of(lease: Lease) -> LeaseRenew:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import random
 import time
 from collections.abc import AsyncGenerator, Sequence
 from typing import Any, Final
@@ -26,6 +25,7 @@ from flowfabric.backends.postgres.pool import Link, Pool, StatementFailed
 from flowfabric.backends.postgres.record import place_of
 from flowfabric.backends.reply import Again
 from flowfabric.backends.room import Refusals
+from flowfabric.chance import CHANCE
 from flowfabric.contract.errors import BY_CODE, Corrupt, Detail, ExecutionNotFound, Unavailable, from_code
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.deadlines import within
@@ -198,7 +198,7 @@ class Calls:
             except StatementFailed as failed:
                 if not _may_repeat(failed.trouble, changes=True) or deadline - time.monotonic() <= pause_s:
                     raise errors.gave_up(failed.trouble, changes=True) from failed
-            await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311  # sleeps: backs off
+            await asyncio.sleep(pause_s * CHANCE.uniform(0.5, 1.0))  # sleeps: backs off
             pause_s = min(pause_s * 2, PAUSE_MAX_S)
 
     async def _run(
@@ -215,7 +215,7 @@ class Calls:
                 left_s = deadline - time.monotonic() - pause_s
                 if not _may_repeat(trouble, changes=changes) or left_s < (LEFT_MIN_S if changes else 0.0):
                     raise errors.gave_up(trouble, changes=changes) from failed
-            await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311  # sleeps: backs off
+            await asyncio.sleep(pause_s * CHANCE.uniform(0.5, 1.0))  # sleeps: backs off
             pause_s = min(pause_s * 2, PAUSE_MAX_S)
 
     async def _once(self, statement: str, arguments: Sequence[Any], deadline: float) -> list[Record]:

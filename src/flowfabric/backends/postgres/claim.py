@@ -8,7 +8,6 @@ without a word; and a claim is never answered by a catalog that misses a route.
 from __future__ import annotations
 
 import asyncio
-import random
 import time
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
@@ -22,6 +21,7 @@ from flowfabric.backends.postgres.record import decode_tags, execution_id_of
 from flowfabric.backends.postgres.store import Store
 from flowfabric.backends.reply import Again
 from flowfabric.backends.wakeups import Topic
+from flowfabric.chance import CHANCE
 from flowfabric.contract import limits
 from flowfabric.contract.errors import Corrupt, FlowFabricError, OutcomeUnknown, Unavailable
 from flowfabric.contract.lease import Lease, LeaseClaim
@@ -103,7 +103,7 @@ class Claims:
                 raise Unavailable("a claim with this id is under way elsewhere")
             if not is_in_use and now >= patience:
                 return ()
-            await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))  # noqa: S311 (jitter, no secret)
+            await asyncio.sleep(pause_s * CHANCE.uniform(0.5, 1.0))
             pause_s = min(2 * pause_s, LOOK_AGAIN_MAX_S)
 
     async def _look(self, command: LeaseClaim) -> tuple[Lease, ...]:

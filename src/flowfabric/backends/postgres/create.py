@@ -8,7 +8,6 @@ create whose key an open transaction has taken comes again until that has ended,
 from __future__ import annotations
 
 import asyncio
-import random
 import time
 from collections.abc import Sequence
 from typing import Final
@@ -24,6 +23,7 @@ from flowfabric.backends.postgres.pool import Record, ran_out_of_time
 from flowfabric.backends.postgres.shapes import CreateCall
 from flowfabric.backends.postgres.store import Store
 from flowfabric.backends.reply import Again
+from flowfabric.chance import CHANCE
 from flowfabric.contract.errors import (
     Corrupt,
     FlowFabricError,
@@ -95,7 +95,7 @@ class Creator:
                 if not ran_out_of_time(error) or time.monotonic() >= until:
                     raise
             batch = APART
-            await asyncio.sleep(LOOK_AGAIN_S * random.uniform(0.5, 1.0))  # noqa: S311  # sleeps: backs off
+            await asyncio.sleep(LOOK_AGAIN_S * CHANCE.uniform(0.5, 1.0))  # sleeps: backs off
         raise Unavailable(shapes.UNSETTLED)
 
     async def create_many(self, command: ExecutionCreateMany) -> ExecutionsCreated:

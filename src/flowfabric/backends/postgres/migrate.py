@@ -191,7 +191,7 @@ def check(stored: SchemaState, found: Plan, schema: str) -> bool:
         )
     if not stored.is_owner:
         raise Misuse(
-            f"the store's functions are those of another version or schema, and this role may not replace them: {ADVICE}"
+            f"the store's functions are of another version or schema, and this role may not replace them: {ADVICE}"
         )
     return True
 

@@ -8,13 +8,13 @@ since the latest look, or not announced because it was far away, ends a wait in 
 
 from __future__ import annotations
 
-import random
 import time
 from typing import Final
 
 from flowfabric.backends.postgres.store import Store
 from flowfabric.backends.postgres.wakes import Wakes
 from flowfabric.backends.waiting import wait_until_due
+from flowfabric.chance import CHANCE
 from flowfabric.contract import limits
 from flowfabric.contract.backend import Due, DueBatch, DueKind
 from flowfabric.contract.ids import ExecutionId, Namespace, WorkerInstance
@@ -54,7 +54,7 @@ class PostgresTimers:
         self._wakes.due_heard_after_ms = 0 if leads else OVERDUE_MS
         if leads:
             return await self._read(limit, 0, 0)
-        skip = limit * random.randint(1, SHARES)  # noqa: S311 (spreads load, no secret)
+        skip = limit * CHANCE.randint(1, SHARES)
         batch = await self._read(limit, OVERDUE_MS, skip)
         return batch if batch.due else await self._read(limit, OVERDUE_MS, 0)
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import random
 import time
 from collections.abc import Awaitable, Callable, Generator, Iterable
 from contextlib import contextmanager
@@ -23,6 +22,7 @@ from flowfabric.backends.postgres.catalog import Catalog, Route
 from flowfabric.backends.postgres.listen import QUERIES, Key, Listener
 from flowfabric.backends.postgres.store import Store
 from flowfabric.backends.wakeups import ClaimWaiter, Topic, Waiter, deliver
+from flowfabric.chance import CHANCE
 from flowfabric.contract.errors import FlowFabricError
 from flowfabric.contract.ids import ExecutionId, execution_uuid
 from flowfabric.contract.lease import LeaseClaim
@@ -115,7 +115,7 @@ class Wakes:
         try:
             looked_at = time.monotonic()
             while self._claims:
-                await asyncio.sleep(POLL_CLAIMS_S * random.uniform(0.8, 1.2))  # noqa: S311 (jitter, no secret)
+                await asyncio.sleep(POLL_CLAIMS_S * CHANCE.uniform(0.8, 1.2))
                 is_told = self.listener.hold([key for key in self._sleepers if key[0] == WORK])
                 if not is_told or time.monotonic() - looked_at >= LOOK_FOR_WORK_S:
                     looked_at = time.monotonic()

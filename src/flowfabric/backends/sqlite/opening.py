@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import errno
 import os
-import random
 import sqlite3
 import threading
 import time
@@ -26,6 +25,7 @@ from flowfabric.backends.sqlite import disk, faults
 from flowfabric.backends.sqlite.rows import decode_record
 from flowfabric.backends.upgraded import tell_upgraded
 from flowfabric.backends.urls import file_name
+from flowfabric.chance import CHANCE
 from flowfabric.contract.errors import Corrupt, Misuse, Unavailable
 from flowfabric.contract.ids import PartitionCounts
 from flowfabric.rules.causes import number_of
@@ -367,7 +367,7 @@ def open_writer(
             connection.close()
             raise
         # Others may be waiting for the same, each with the file open: sooner or later one is alone.
-        time.sleep(random.random() * 0.1)  # noqa: S311 (jitter, no secret)
+        time.sleep(CHANCE.random() * 0.1)
 
 
 def _drop_statistics(connection: sqlite3.Connection) -> bool:

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import queue
-import random
 import sqlite3
 import threading
 import time
@@ -31,6 +30,7 @@ from flowfabric.backends.sqlite.rows import Snapshot
 from flowfabric.backends.sqlite.wake import Post
 from flowfabric.backends.sqlite.wal import Log
 from flowfabric.backends.wakeups import Wake, Wakeups, hop
+from flowfabric.chance import CHANCE
 from flowfabric.contract.errors import FlowFabricError, Refused, Unavailable, own_copy
 from flowfabric.deadlines import drop_error
 from flowfabric.virtual_time import is_virtual, note_work
@@ -407,7 +407,7 @@ class Writer:
                 if not faults.is_busy(error) or now > deadline:
                     self._undo(reopen=not faults.is_busy(error))
                     raise
-            time.sleep(pause_s * (0.5 + random.random()))  # noqa: S311 (jitter, no secret)
+            time.sleep(pause_s * (0.5 + CHANCE.random()))
             pause_s = min(pause_s * 1.5, 0.005)
         try:
             self._refuse_moved()

@@ -9,7 +9,6 @@ unknown is reported as such and never sent twice; one that was not executed (lib
 from __future__ import annotations
 
 import asyncio
-import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, Protocol
@@ -21,6 +20,7 @@ from flowfabric.backends.valkey.library import Library, arguments_of
 from flowfabric.backends.valkey.wire import Client, Command
 from flowfabric.backends.valkey.wire.protocol import Answer, ServerError
 from flowfabric.backends.valkey.wire.retrying import NOT_EXECUTED
+from flowfabric.chance import CHANCE
 from flowfabric.contract.errors import Corrupt, ExecutionNotFound, OutcomeUnknown, Unavailable
 from flowfabric.contract.ids import ExecutionId, execution_uuid
 from flowfabric.deadlines import within
@@ -229,7 +229,7 @@ class Calls:
                 except TimeoutError as error:
                     raise Unavailable("the store's functions could not be loaded in time") from error
             else:
-                await asyncio.sleep(pause_s * (0.5 + random.random()))  # noqa: S311  # sleeps: until the slot has moved
+                await asyncio.sleep(pause_s * (0.5 + CHANCE.random()))  # sleeps: until the slot has moved
                 pause_s = min(pause_s * 2, 0.2)
         result = await self._finish(partition, rid, answer)
         if self._confirm is not None and not _is_confirmed(replies):

@@ -9,7 +9,6 @@ every few seconds rings again.
 from __future__ import annotations
 
 import asyncio
-import random
 import secrets
 from collections.abc import Callable
 from typing import Any, Final
@@ -19,6 +18,7 @@ from flowfabric.backends.valkey.hints import Hints
 from flowfabric.backends.valkey.store import Store
 from flowfabric.backends.valkey.wire import ServerError
 from flowfabric.backends.wakeups import ClaimWaiter, Topic, deliver
+from flowfabric.chance import CHANCE
 from flowfabric.contract.errors import FlowFabricError, Unavailable
 from flowfabric.contract.lease import LeaseClaim
 
@@ -127,7 +127,7 @@ class ClaimBells:
                 if may_have_missed:
                     await self._look(rids)
                     may_have_missed = False
-                wait_s = LISTEN_S * (0.8 + 0.4 * random.random())  # noqa: S311 (jitter, no secret)
+                wait_s = LISTEN_S * (0.8 + 0.4 * CHANCE.random())
                 reply = await connection.call(
                     (
                         "BLMPOP",

@@ -8,7 +8,6 @@ overwrites a newer one. What a crash in between leaves undone, `repair` finishes
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final
@@ -21,6 +20,7 @@ from flowfabric.backends.valkey.everywhere import on_each
 from flowfabric.backends.valkey.keys import Partition, Partitions
 from flowfabric.backends.valkey.record import unpack
 from flowfabric.backends.valkey.scatter import scatter
+from flowfabric.chance import CHANCE
 from flowfabric.contract import limits
 from flowfabric.contract.errors import OutcomeUnknown, Unavailable
 from flowfabric.contract.lane import LaneList, LanePage, LaneSetState, LaneStateSet
@@ -107,7 +107,7 @@ class ValkeyLanes:
     async def keep_repaired(self) -> None:
         """Look now and then, for ever."""
         while True:
-            await asyncio.sleep(limits.SAFETY_SWEEP_MS / 1_000 * random.uniform(0.9, 1.1))  # noqa: S311
+            await asyncio.sleep(limits.SAFETY_SWEEP_MS / 1_000 * CHANCE.uniform(0.9, 1.1))
             with suppress(Unavailable):  # the next round goes on
                 await self.look()
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import random
 from collections.abc import AsyncGenerator, Collection, Sequence
 from itertools import chain
 from typing import Any, Final
@@ -30,6 +29,7 @@ from flowfabric.backends.valkey.record import (
     unpack,
 )
 from flowfabric.backends.valkey.wire import Command
+from flowfabric.chance import CHANCE
 from flowfabric.contract import ids
 from flowfabric.contract.attempt import AttemptRecord
 from flowfabric.contract.documents import DocumentKey, Wanted
@@ -169,7 +169,7 @@ class ValkeyRecords:
             for document in changes_of(change):
                 values += document
                 documents.add(partition.documents(uuid, document[0]))
-        step = 1 + random.getrandbits(_STEP_BITS)
+        step = 1 + CHANCE.getrandbits(_STEP_BITS)
         done, packed, *heads = await self._calls.call(
             partition,
             "execution_commit",
@@ -210,4 +210,4 @@ class ValkeyRecords:
             (mine,) = await self._calls.call(partition, "execution_lock", keys, holder=holder, ttl_ms=LOCK_MS)
             if mine:
                 return
-            await asyncio.sleep(random.random() * 0.01)  # noqa: S311  # sleeps: until it is free
+            await asyncio.sleep(CHANCE.random() * 0.01)  # sleeps: until it is free

@@ -12,7 +12,6 @@ away the others are swept.
 from __future__ import annotations
 
 import asyncio
-import random
 import secrets
 from collections.abc import Sequence
 from typing import Final
@@ -24,6 +23,7 @@ from flowfabric.backends.valkey.keys import Partition
 from flowfabric.backends.valkey.scatter import scatter
 from flowfabric.backends.valkey.store import Store
 from flowfabric.backends.valkey.watch import Watch
+from flowfabric.chance import CHANCE
 from flowfabric.contract import limits
 from flowfabric.contract.errors import Unavailable
 
@@ -64,7 +64,7 @@ class Sweep:
     async def after_change(self) -> None:
         """Sweep soon after a server was replaced or restarted: hints it had not kept are gone. One process does it."""
         for _ in range(SOON_TRIES):
-            await asyncio.sleep(SOON_S * random.uniform(0.5, 1.0))  # noqa: S311 (jitter, no secret)
+            await asyncio.sleep(SOON_S * CHANCE.uniform(0.5, 1.0))
             try:
                 if await self._take_over():
                     await self.sweep()

@@ -8,7 +8,6 @@ REFRESH_PAUSE_S, and every REFRESH_EVERY_S anyway. A MOVED answer corrects its o
 from __future__ import annotations
 
 import asyncio
-import random
 from array import array
 from collections.abc import Callable
 from typing import Final
@@ -20,6 +19,7 @@ from flowfabric.backends.valkey.wire.node import Node
 from flowfabric.backends.valkey.wire.protocol import SLOTS, encode
 from flowfabric.backends.valkey.wire.view import View, read_view
 from flowfabric.backends.valkey.wire.waiting import Signal
+from flowfabric.chance import CHANCE
 from flowfabric.contract.errors import FlowFabricError
 from flowfabric.deadlines import within
 
@@ -207,12 +207,12 @@ class Topology:
             if view is not None:
                 self._apply(view)
             self.news.fire()
-            await asyncio.sleep(REFRESH_PAUSE_S * random.uniform(0.75, 1.25))  # noqa: S311 - jitter
+            await asyncio.sleep(REFRESH_PAUSE_S * CHANCE.uniform(0.75, 1.25))
 
     async def _look(self) -> View | None:
         """Ask nodes, those we are connected to first, until one describes the cluster."""
         connected = [node for node in self._nodes.values() if node.ready]
-        random.shuffle(connected)
+        CHANCE.shuffle(connected)
         # The new owner of a slot knows; others may take a second to hear of it, and would send us back.
         connected.sort(key=lambda node: node is not self._informed)
         self._informed = None
@@ -223,7 +223,7 @@ class Topology:
                     return view
         known = {node.endpoint for node in self._nodes.values() if not node.ready}
         others = [*known, *(set(self._replicas) - known), *(set(self._seeds) - known)]
-        random.shuffle(others)
+        CHANCE.shuffle(others)
         for endpoint in dict.fromkeys(others):
             try:
                 async with within(ASK_TIMEOUT_S):

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from typing import Final
+
+from flowfabric.chance import CHANCE
 
 PAUSE_FIRST_S: Final = 0.01
 PAUSE_MAX_S: Final = 0.5
@@ -20,7 +21,7 @@ class Backoff:
         """Return the next pause in seconds."""
         pause = self._next
         self._next = min(2 * pause, PAUSE_MAX_S)
-        return pause * random.uniform(0.5, 1.0)  # noqa: S311 - jitter, not a secret
+        return pause * CHANCE.uniform(0.5, 1.0)
 
     def reset(self) -> None:
         """Begin again with the shortest pause."""
