@@ -160,12 +160,27 @@ async def worker(  # noqa: PLR0913, PLR0917 -- options, each given by name on th
     )
     keep_prints()
     loaded = load_app(app)
+    if not (session.server or session.store):
+        _warn_of_late_url(chosen.url)
     if processes > 1 or reload:
         from flowfabric.worker.processes import supervise
 
         return await supervise(settings)
     await work(settings, loaded)
     return None
+
+
+def _warn_of_late_url(url: str) -> None:
+    from flowfabric.backends.urls import public_url
+    from flowfabric.client.running_dev import URL_VARIABLE
+    from flowfabric.telemetry import log
+
+    if (late := os.environ.get(URL_VARIABLE)) and late != url:
+        log.get_logger("flowfabric.worker").warning(
+            "url_set_too_late",
+            message=f"the app sets {URL_VARIABLE} to {public_url(late)} at import, as load_dotenv() does, but this "
+            f"worker uses {public_url(url)}: set it before the command starts",
+        )
 
 
 def _metrics_address(address: str | None, *, is_server: bool) -> tuple[str, int] | None:
