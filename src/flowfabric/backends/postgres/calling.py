@@ -61,6 +61,8 @@ class Calls:
     def __init__(self, pool: Pool, schema: str, clock: ManualClock | None) -> None:
         self._pool = pool
         self.refusals: Final = Refusals()
+        self.wrote_at = 0.0
+        """When the latest batch was sent that has committed a write."""
         self._schema = schema
         self._clock = clock
         self._clock_written_ms: int | None = None
@@ -121,7 +123,11 @@ class Calls:
         await self._batches.close()
 
     async def _send_batch(self, statement: str, arguments: Sequence[Any], deadline: float) -> list[Record]:
-        return await self._run(statement, arguments, deadline, changes=True)
+        sent_at = time.monotonic()
+        rows = await self._run(statement, arguments, deadline, changes=True)
+        if rows and rows[-1].get("wrote"):
+            self.wrote_at = max(self.wrote_at, sent_at)
+        return rows
 
     # Statements -------------------------------------------------------------------------------------------------
 

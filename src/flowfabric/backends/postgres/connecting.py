@@ -33,6 +33,7 @@ SETTINGS: Final = {
     "lock_timeout": str(LOCK_TIMEOUT_MS),
     "idle_in_transaction_session_timeout": str(IDLE_IN_TRANSACTION_MS),
     "default_transaction_isolation": "read committed",
+    "client_min_messages": "warning",  # a commit that no standby has confirmed gets only a warning
     "jit": "off",
     "enable_seqscan": "off",
     # Else the sessions of a machine that is gone stay for two hours, and with them its lead in the timers.

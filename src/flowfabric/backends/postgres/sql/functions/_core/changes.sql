@@ -69,7 +69,7 @@ $$;
 CREATE FUNCTION ff._note_all(p_ids uuid[], p_name text) RETURNS void
 LANGUAGE plpgsql VOLATILE AS $$
 BEGIN
-    IF ff._is_followed() THEN
+    IF cardinality(p_ids) > 0 AND ff._is_followed() THEN
         PERFORM ff._write_changes(p_ids, array_fill(p_name, ARRAY[cardinality(p_ids)]));
     END IF;
 END

@@ -1,0 +1,53 @@
+"""Acknowledgements at the level `replicated`.
+
+A commit waits for the standby, but Postgres ends that wait at a cancel or a restart, and the commit is visible all the
+same. A repeated call then finds its work done and writes nothing, so it waits for no standby. An operation therefore
+succeeds only after some write of this process has reached the standby, and with it all earlier ones.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, Final
+
+from flowfabric.backends.postgres.batching import Batch
+from flowfabric.backends.postgres.store import Store
+from flowfabric.contract.errors import FlowFabricError, OutcomeUnknown
+from flowfabric.contract.manifest import Kind
+from flowfabric.contract.operations import OPERATIONS
+
+RECENT_S: Final = 1.0
+"""An older write does not count: a long operation may have met an unconfirmed commit since."""
+UNCONFIRMED: Final = "it is done, but no standby has confirmed it; repeating it is safe"
+CONFIRM: Final = Batch(function="store_confirm", types=("boolean",), most=10_000)
+
+
+def confirm_changes(backend: object, store: Store) -> None:
+    """Wrap the operations of a backend that write. Their inner calls of each other stay as they are."""
+    changes = [each for each in OPERATIONS.values() if each.kind is Kind.MUTATION]
+    for concept in {each.concept for each in changes}:
+        setattr(backend, concept, SimpleNamespace(**vars(getattr(backend, concept))))
+    for each in changes:
+        verbs = vars(getattr(backend, each.concept))
+        verbs[each.verb] = partial(_call_and_confirm, store, verbs[each.verb])
+
+
+async def _call_and_confirm(store: Store, operation: Callable[[Any], Awaitable[Any]], command: Any) -> Any:
+    began = time.monotonic()
+    reply = await operation(command)
+    since = max(began, time.monotonic() - RECENT_S)
+    if not _is_confirmed(store, since):
+        try:
+            await store.calls.hot(CONFIRM, (True,), None)
+        except FlowFabricError as error:
+            raise OutcomeUnknown(f"{UNCONFIRMED} ({error.message})") from error
+        if not _is_confirmed(store, since):
+            raise OutcomeUnknown(UNCONFIRMED)
+    return reply
+
+
+def _is_confirmed(store: Store, since: float) -> bool:
+    return store.calls.wrote_at >= max(since, store.pool.unconfirmed_at)
