@@ -16,9 +16,9 @@ from tests.backends.postgres.work import opened, store_of
 from tests.backends.working import claim, create, create_many
 from tests.conformance.world import World, payload
 from tests.postgres.servers import single_node
-from tests.proxy import until
+from tests.proxy import proxied, until
 
-HOT = {
+CHANGES = {
     "submit": lambda world, _, key: create(world.backend, execution_id=f"{{fp:0}}:{key}"),
     "keyed submit": lambda world, _, key: create(world.backend, idempotency_key=key),
     "claim": lambda world, _, key: claim(world.backend, claim_id=key),
@@ -30,8 +30,6 @@ HOT = {
     ),
     "complete": lambda world, lease, _: world.execution.complete(lease),
     "cancel": lambda world, lease, _: world.execution.cancel(lease.execution_id, reason="no"),
-}
-CHANGES = HOT | {
     "batch": lambda world, _, key: create_many(
         world.backend, [ExecutionCreate(kind="k", idempotency_key=key)]
     ),
@@ -78,13 +76,51 @@ async def test_a_change_is_unknown_until_it_is_confirmed(primary, name):
         await CHANGES[name](world, lease, key)
 
 
-async def test_frequent_changes_wait_once(primary, monkeypatch):
+async def test_a_change_that_writes_waits_once(primary, monkeypatch):
     await name_standby(primary, "")
     async with opened(primary.url) as (store,):
-        await create_many(store, [ExecutionCreate(kind="k")] * 2 * len(HOT))
-        leases = await claim(store, max_tasks=len(HOT))
+        await create_many(store, [ExecutionCreate(kind="k")] * 2 * len(CHANGES))
+        leases = await claim(store, max_tasks=len(CHANGES))
         confirming.confirm_changes(store, store_of(store))
         monkeypatch.setattr(confirming, "RECENT_S", 600)
         monkeypatch.delattr(confirming, "CONFIRM")
-        for change, lease in zip(HOT.values(), leases, strict=True):
+        for change, lease in zip(CHANGES.values(), leases, strict=True):
             assert await change(World(store, ManualClock()), lease, ids.mint_uuid())
+
+
+@pytest.fixture(scope="module")
+def successor(tmp_path_factory):
+    with single_node(tmp_path_factory.mktemp("successor") / "node") as node:
+        yield node
+
+
+@pytest.mark.parametrize("name", ["submit", "cancel", "batch"])
+async def test_a_new_primary_confirms_nothing_of_the_former_one(primary, successor, name, monkeypatch):
+    await name_standby(primary, "")
+    async with (
+        opened(successor.url),
+        proxied(primary.port) as proxy,
+        opened(primary.url.replace(f":{primary.port}/", f":{proxy.port}/")) as (store,),
+    ):
+        await create(store)
+        inner, world, (lease,) = store_of(store), World(store, ManualClock()), await claim(store)
+        key, hot = ids.mint_uuid(), inner.calls.hot
+
+        def switch_to(node):
+            proxy.target = node.port
+            inner.pool.renew()
+
+        async def switch_before_confirming(batch, *arguments):
+            if batch is confirming.CONFIRM:
+                switch_to(successor)
+            return await hot(batch, *arguments)
+
+        await CHANGES[name](world, lease, key)
+        confirming.confirm_changes(store, inner)
+        monkeypatch.setattr("flowfabric.backends.postgres.pool.RENEW_EVERY_S", 0)
+        with monkeypatch.context() as patch, pytest.raises(OutcomeUnknown, match=r"may lose it$"):
+            patch.setattr(inner.calls, "hot", switch_before_confirming)
+            patch.setattr(inner.pool.confirmations, "reach", lambda _: proxy.target == successor.port)
+            await CHANGES[name](World(store, ManualClock()), lease, key)
+        switch_to(primary)
+        await create(store)  # a switch between two operations casts no doubt

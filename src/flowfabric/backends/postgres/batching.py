@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
+from flowfabric.backends.postgres.confirmations import EVIDENCE
 from flowfabric.backends.postgres.connecting import LOCK_TIMEOUT_MS
 from flowfabric.backends.postgres.driver import Record
 from flowfabric.backends.postgres.pool import ran_out_of_time
@@ -42,8 +43,6 @@ APART: Final = 4
 APART_S: Final = LOCK_TIMEOUT_MS / 1_000 + 1.0
 """How long each of them may take at least."""
 _TOO_LATE: Final = "the store is too busy: the deadline passed; nothing was executed"
-_WROTE: Final = "pg_current_xact_id_if_assigned() IS NOT NULL AS wrote"
-"""Functions take a transaction id only with a write to the log, for which the commit waits."""
 
 Send = Callable[[str, Sequence[Any], float], Awaitable[list[Record]]]
 
@@ -90,7 +89,7 @@ class _Queue:
         self.busy: Final[set[str]] = set()
         """Keys of commands under way: the next command about the same thing waits until it is answered."""
         given = ", ".join(f"${at}::{kind}[]" for at, kind in enumerate(batch.types, 1))
-        names = ", ".join(("at", "code", "message", "details", *batch.columns, _WROTE))
+        names = ", ".join(("at", "code", "message", "details", *batch.columns, EVIDENCE))
         called = f"SELECT {names} FROM {schema}.{batch.function}({given})"  # noqa: S608 -- all constants
         self.statement: Final = batch.statement or called
 

@@ -18,6 +18,7 @@ import msgspec
 from flowfabric.backends.clock import ManualClock
 from flowfabric.backends.postgres import errors
 from flowfabric.backends.postgres.batching import LEFT_MIN_S, Batch, Batches
+from flowfabric.backends.postgres.confirmations import EVIDENCE
 from flowfabric.backends.postgres.driver import ERRORS, Connection, Record, Transaction
 from flowfabric.backends.postgres.errors import Trouble, Verdict
 from flowfabric.backends.postgres.functions import in_schema
@@ -61,8 +62,6 @@ class Calls:
     def __init__(self, pool: Pool, schema: str, clock: ManualClock | None) -> None:
         self._pool = pool
         self.refusals: Final = Refusals()
-        self.wrote_at = 0.0
-        """When the latest batch was sent that has committed a write."""
         self._schema = schema
         self._clock = clock
         self._clock_written_ms: int | None = None
@@ -90,10 +89,12 @@ class Calls:
         statement = self._statements.get(key)
         if statement is None:
             given = ", ".join(f"${at}" for at in range(1, len(arguments) + 1))
-            statement = f"SELECT code, message, details, value FROM {self._schema}.{function}({given})"  # noqa: S608 -- constants
+            statement = (
+                f"SELECT code, message, details, value, {EVIDENCE} FROM {self._schema}.{function}({given})"  # noqa: S608 -- constants
+            )
             self._statements[key] = statement
         rows = await self.change(statement, *arguments, timeout_s=timeout_s)
-        code, message, details, value = rows[0]
+        code, message, details, value = rows[0][:4]
         if code is not None:
             raise refusal(code, message, details)
         return _DECODE(value) if value is not None else []
@@ -123,11 +124,7 @@ class Calls:
         await self._batches.close()
 
     async def _send_batch(self, statement: str, arguments: Sequence[Any], deadline: float) -> list[Record]:
-        sent_at = time.monotonic()
-        rows = await self._run(statement, arguments, deadline, changes=True)
-        if rows and rows[-1].get("wrote"):
-            self.wrote_at = max(self.wrote_at, sent_at)
-        return rows
+        return await self._run(statement, arguments, deadline, changes=True)
 
     # Statements -------------------------------------------------------------------------------------------------
 
@@ -229,8 +226,10 @@ class Calls:
         link = await pool.acquire(deadline)
         doubtful = True
         try:
-            left_s = max(deadline - time.monotonic(), 0.001)
-            found = await link.fetch(statement, arguments, left_s)
+            sent_at = time.monotonic()
+            found = await link.fetch(statement, arguments, max(deadline - sent_at, 0.001))
+            if found:
+                pool.confirmations.note_answer(found[-1], sent_at)
             doubtful = False
             return found
         except StatementFailed as failed:

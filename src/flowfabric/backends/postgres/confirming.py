@@ -21,7 +21,7 @@ from flowfabric.contract.operations import OPERATIONS
 
 RECENT_S: Final = 1.0
 """An older write does not count: a long operation may have met an unconfirmed commit since."""
-UNCONFIRMED: Final = "it is done, but no standby has confirmed it; repeating it is safe"
+UNCONFIRMED: Final = "no standby has confirmed the change, so a failover may lose it"
 CONFIRM: Final = Batch(function="store_confirm", types=("boolean",), most=10_000)
 
 
@@ -39,15 +39,12 @@ async def _call_and_confirm(store: Store, operation: Callable[[Any], Awaitable[A
     began = time.monotonic()
     reply = await operation(command)
     since = max(began, time.monotonic() - RECENT_S)
-    if not _is_confirmed(store, since):
+    confirmations = store.pool.confirmations
+    if not confirmations.reach(since):
         try:
             await store.calls.hot(CONFIRM, (True,), None)
         except FlowFabricError as error:
             raise OutcomeUnknown(f"{UNCONFIRMED} ({error.message})") from error
-        if not _is_confirmed(store, since):
-            raise OutcomeUnknown(UNCONFIRMED)
+    if not (confirmations.reach(since) and confirmations.are_of_one_server(began)):
+        raise OutcomeUnknown(UNCONFIRMED)
     return reply
-
-
-def _is_confirmed(store: Store, since: float) -> bool:
-    return store.calls.wrote_at >= max(since, store.pool.unconfirmed_at)
