@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
+import sqlite3
 from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, closing
+from functools import partial
 from typing import Any
+from unittest.mock import AsyncMock
 
+import psycopg
 import pytest
 
 from flowfabric.backends import connect
 from flowfabric.backends.clock import ManualClock
 from flowfabric.contract import limits
 from flowfabric.contract.backend import Backend, DueBatch
-from flowfabric.contract.errors import ResourceExhausted, Unavailable
+from flowfabric.contract.errors import OutcomeUnknown, ResourceExhausted, Unavailable
 from flowfabric.engine import outages
 from flowfabric.engine.outages import Outages
 from flowfabric.engine.timers import FailureTracker, serve_due
 from tests.conformance.world import START_MS, TTL_MS, World
+from tests.postgres import session as postgres
 
 
 class Wall:
@@ -118,3 +125,54 @@ async def test_who_does_not_come_back_is_replaced(world: World) -> None:
     world.clock.advance(TTL_MS)
     await serve_due(world.backend, tracker, found, limit=9)
     assert (await world.claim_one("other")).attempt_index == 1
+
+
+@asynccontextmanager
+async def lock_file(folder):
+    url = f"sqlite:///{folder}/a.db"
+    with closing(sqlite3.connect(folder / "a.db")) as other:
+        yield url, partial(other.execute, "BEGIN IMMEDIATE"), other.commit
+
+
+@asynccontextmanager
+async def lock_table(_):
+    with postgres.own_database() as url, psycopg.connect(url) as other:
+        yield url, partial(other.execute, "LOCK ff.execution IN SHARE MODE"), other.commit
+
+
+@pytest.mark.parametrize("locking", [lock_file, lock_table])
+async def test_a_lock_on_writes_is_an_outage(locking, tmp_path, wall, monkeypatch) -> None:
+    """Reads go on, so the timers are seen in time. The lock ends before any call has failed."""
+    monkeypatch.setattr("flowfabric.engine.timers.ROUND_S", 0.1)
+    async with locking(tmp_path) as (url, lock, unlock):
+        clock, under_way = ManualClock(start_ms=START_MS), {}
+        world = World(await connect(url, clock=clock), clock)
+        try:
+            leases = [await world.leased() for _ in range(3)]
+            lock()
+            clock.advance(TTL_MS)
+            await serve_due(
+                world.backend, FailureTracker(), Outages(is_under_way=False), limit=9, under_way=under_way
+            )
+            clock.advance(3_000)
+            wall.now_s += 3
+            unlock()
+            assert await asyncio.gather(*under_way.values()) == [True] * 3
+            assert await world.claim("other") == ()
+            for lease in leases:
+                await world.execution.complete(lease)
+        finally:
+            await world.backend.close()
+
+
+async def test_a_failed_probe_is_an_outage_for_the_leases_behind_it(world: World, monkeypatch) -> None:
+    leases = [await world.leased() for _ in range(3)]
+    world.clock.advance(TTL_MS)
+    monkeypatch.setattr(
+        world.backend.timers, "probe", AsyncMock(side_effect=[OutcomeUnknown("cut"), *[None] * 3])
+    )
+    found, tracker = Outages(is_under_way=False), FailureTracker()
+    for _ in range(2):
+        await serve_due(world.backend, tracker, found, limit=9)
+    for lease in leases:
+        await world.execution.complete(lease)

@@ -226,6 +226,13 @@ async def store_away(cluster: Cluster, chance: random.Random, seconds: float) ->
     await _set_for(min(seconds, OUTAGE_MAX_S), cluster.store, is_away=True)
 
 
+async def locked_store(cluster: Cluster, seconds: float) -> None:
+    """Hold all writes up for about a lease or longer."""
+    with History.current.during("slow_store"), History.current.during("store_away"):
+        cluster.store.locked_until = now() + seconds
+        await pause(seconds)
+
+
 async def overloaded_store(cluster: Cluster, chance: random.Random, seconds: float) -> None:
     """Refuse single statements, as a full pool of connections does. It counts as many short outages."""
     share, refusal = chance.choice([0.03, 0.1, 0.3]), chance.choice([*[ResourceExhausted] * 3, Unavailable])
@@ -349,6 +356,8 @@ async def cause(cluster: Cluster, event: dict[str, Any]) -> None:
     if name == "lose_admission":
         return None if cluster.url else await lose_admission(cluster.store)
     await pause(event["t"])
+    if name == "locked_store":
+        return None if cluster.url else await locked_store(cluster, event["seconds"])
     chance = random.Random(event["x"])
     if not (cluster.url and FAULTS[name] in ON_SIMULATED_STORE):
         with History.current.during(name):

@@ -153,7 +153,20 @@ def _draw(seed: str) -> list[Event]:
         *_stutter(seed),
         *_brief_retention(seed),
         *_lost_admission(seed),
+        *_locked_store(seed),
     ]
+
+
+def _locked_store(seed: str) -> list[Event]:
+    chance = random.Random(f"{seed}/lock")
+    at, seconds = chance.randrange(1, 20), chance.choice([11.5, 11.5, 14, 25])
+    if seconds < 14:
+        at += 2 * SECONDS  # in a busy store other timers fail first, and show the outage
+    plan = [{"do": "step", "name": "step", "seconds": 8}]
+    run = {"act": "submit", "namespace": "default", "kind": "simple", "t": at - 0.1, "plan": plan}
+    runs = [run | {"id": f"locked{number}"} for number in range(8)]
+    fault = {"act": "fault", "fault": "locked_store", "t": at, "seconds": seconds}
+    return [*runs, fault] * (chance.random() < 0.06)
 
 
 def _lost_admission(seed: str) -> list[Event]:

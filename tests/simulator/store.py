@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 from flowfabric.backends.clock import SystemClock
@@ -44,6 +45,8 @@ class Store:
         self.committed = asyncio.Event()
         self.peers: list[tuple[Process, Any]] = []
         self.is_away = False
+        self.locked_until = 0.0
+        """Writes wait until then, and reads go on."""
         self.latency_s = LATENCY_S
         self.full = 0.0
         """The share of writes that the disk has no room for."""
@@ -78,6 +81,7 @@ class Store:
         if has_faults:
             process = PROCESS.get()
             self.peers.append((process, backend))
+            backend.readers._writer = SimpleNamespace(write=backend.writer.read)
             backend.writer._post = _Post(self, process)
             backend._poll = process.start(backend._poll_forever())
         return backend
@@ -137,6 +141,14 @@ class _Writer(Writer):
         self._transaction: Any = None
 
     async def write(self, run: Any, **options: Any) -> Any:
+        store = self._store
+        if self._has_faults and (left_s := store.locked_until - now()) > 0:
+            await _wait(min(left_s + store.random.random() / 100, opening.BUSY_PATIENCE_S))
+            if now() < store.locked_until:
+                raise Unavailable("another program has locked the store")
+        return await self.read(run, **options)
+
+    async def read(self, run: Any, **options: Any) -> Any:
         await self._stall()
         reply = await super().write(run, **options)
         if "abandoned" not in options:  # else a cancel from here on would lose the reply
@@ -146,9 +158,7 @@ class _Writer(Writer):
     async def _stall(self) -> None:
         store = self._store
         if self._has_faults and store.stalled and store.random.random() < store.stalled:
-            over = asyncio.Event()  # a sleep would count as a timer of the calling task
-            Loop.current.after(store.stall_s * store.random.random(), over.set)
-            await over.wait()
+            await _wait(store.stall_s * store.random.random())
 
     def post(self, run: Any) -> None:
         with suppress(ResourceExhausted):  # only the simulated SQLite refuses like that
@@ -196,6 +206,12 @@ class _Writer(Writer):
                 for job in jobs:
                     job.reply, job.error = None, OutcomeUnknown("the answer to a commit was lost")
         super()._answer(jobs, wakes)
+
+
+async def _wait(seconds: float) -> None:
+    over = asyncio.Event()  # a sleep would count as a timer of the calling task
+    Loop.current.after(seconds, over.set)
+    await over.wait()
 
 
 def _without_room(run: Callable[[Any], Any], transaction: Any) -> Any:

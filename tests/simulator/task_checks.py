@@ -37,7 +37,7 @@ UNPINNING_FAULTS = (
 """A live worker may seem dead, or a server may stop or fail between a lease and taking it back."""
 SILENCING_FAULTS = (
     *("kill_worker", "freeze_worker", "cut_worker", "freeze_server", "lossy_network", "slow_network"),
-    *("failover", "full_disk", "store_away", *CLOCK_FAULTS),
+    *("failover", *CLOCK_FAULTS),
 )
 STEP_ERRORS = {
     "PermanentError",

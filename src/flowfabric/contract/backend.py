@@ -212,6 +212,10 @@ class TimerStore(Protocol):
         """Wait until the store's clock reaches `until_ms`, something is due earlier than that, or the timeout."""
         ...
 
+    async def probe(self) -> None:
+        """Make a write that changes nothing: it waits or fails as the renewal of a lease would."""
+        ...
+
     async def sweep(self) -> int:
         """Do bounded housekeeping (forgotten keys, free space); return how many entries were cleaned."""
         ...

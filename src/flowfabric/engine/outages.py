@@ -1,22 +1,26 @@
 """Noticing outages: times in which no holder of a lease could renew it, because nothing that serves it was there.
 
-The store was away, in part or as a whole, or refused to write; this process stood still; or no server ran. Holders
-that lived through it get time to come back before others take over, counted from the first look that is answered.
+The store was away, in part or as a whole, or refused or held up writes; this process stood still; or no server ran.
+Holders that lived through it get time to come back before others take over, counted from the store's first answer.
 """
 
 from __future__ import annotations
 
+import asyncio
 import time
 from typing import Final
 
 from flowfabric.contract import limits
-from flowfabric.contract.backend import DueBatch
+from flowfabric.contract.backend import Backend, DueBatch
+from flowfabric.contract.errors import FlowFabricError
 from flowfabric.telemetry import log
 
 _LOG: Final = log.get_logger("flowfabric.engine")
 
 STOOD_STILL_MS: Final = 2_000
 """How late timers are noticed when this process stood still."""
+HELD_UP_MS: Final = 1_000
+"""A write that takes longer shows an outage."""
 
 
 class Outages:
@@ -25,6 +29,9 @@ class Outages:
     def __init__(self, *, is_under_way: bool) -> None:
         self._is_under_way = is_under_way
         self._looked_at_s = 0.0
+        self._looked_at_ms = 0
+        self._probing = asyncio.Lock()
+        self._probes = 0
         self._next_due_at_ms: int | None = None
         self.ended_at_ms: int | None = None
 
@@ -41,8 +48,24 @@ class Outages:
         elif self.ended_at_ms is not None and batch.now_ms - self.ended_at_ms >= limits.COMING_BACK_MS:
             self.ended_at_ms = None
         self._is_under_way = batch.is_partial
-        self._looked_at_s = time.time()
+        self._looked_at_s, self._looked_at_ms = time.time(), batch.now_ms
         self._next_due_at_ms = batch.next_due_at_ms
+
+    async def wait_for_writes(self, backend: Backend) -> None:
+        """Return once the store has taken a write. Reads go on behind a lock or a stalled disk, and renewals do not."""
+        began_s, began_ms, probes = time.time(), self._looked_at_ms, self._probes
+        async with self._probing:
+            if self._probes > probes:
+                return
+            try:
+                await backend.timers.probe()
+            except FlowFabricError:
+                self.begin()
+                raise
+            now_ms = await backend.now_ms() if (time.time() - began_s) * 1_000 > HELD_UP_MS else began_ms
+            if self._is_under_way or now_ms - began_ms > HELD_UP_MS:
+                self.ended_at_ms = max(now_ms, self._looked_at_ms)
+            self._probes += 1
 
     def _stood_still(self, batch: DueBatch) -> bool:
         """Say whether this look is late although nobody moved the store's clock, as tests do."""

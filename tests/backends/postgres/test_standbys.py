@@ -124,3 +124,14 @@ async def test_a_new_primary_confirms_nothing_of_the_former_one(primary, success
             await CHANGES[name](World(store, ManualClock()), lease, key)
         switch_to(primary)
         await create(store)  # a switch between two operations casts no doubt
+
+
+async def test_a_probe_waits_also_with_the_functions_of_an_earlier_version(primary):
+    await name_standby(primary, "")
+    async with opened(f"{primary.url}?schema=earlier") as (store,):
+        primary.call("DROP FUNCTION earlier.store_confirm")
+        await name_standby(primary, "gone")
+        probing = asyncio.ensure_future(store.timers.probe())
+        await until(lambda: cancel_waits(primary), "it waits for the standby")
+        await probing
+        await name_standby(primary, "")

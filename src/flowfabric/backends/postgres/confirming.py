@@ -14,8 +14,10 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from flowfabric.backends.postgres.batching import Batch
+from flowfabric.backends.postgres.confirmations import EVIDENCE
+from flowfabric.backends.postgres.errors import OTHER_FUNCTIONS
 from flowfabric.backends.postgres.store import Store
-from flowfabric.contract.errors import FlowFabricError, OutcomeUnknown
+from flowfabric.contract.errors import FlowFabricError, OutcomeUnknown, Unavailable
 from flowfabric.contract.manifest import Kind
 from flowfabric.contract.operations import OPERATIONS
 
@@ -23,6 +25,18 @@ RECENT_S: Final = 1.0
 """An older write does not count: a long operation may have met an unconfirmed commit since."""
 UNCONFIRMED: Final = "no standby has confirmed the change, so a failover may lose it"
 CONFIRM: Final = Batch(function="store_confirm", types=("boolean",), most=10_000)
+_WITHOUT_FUNCTION: Final = f"SELECT {EVIDENCE} FROM pg_logical_emit_message(true, 'flowfabric', '')"  # noqa: S608
+
+
+async def write_nothing(store: Store) -> None:
+    """Commit a write that changes nothing. Concurrent calls share one."""
+    try:
+        await store.calls.hot(CONFIRM, (True,), None)
+    except Unavailable as error:
+        if not error.message.startswith(OTHER_FUNCTIONS):
+            raise
+        # A process of an earlier version has put its functions back. Subscribers of the log can see this message.
+        await store.calls.change(_WITHOUT_FUNCTION)
 
 
 def confirm_changes(backend: object, store: Store) -> None:
@@ -31,8 +45,8 @@ def confirm_changes(backend: object, store: Store) -> None:
     for concept in {each.concept for each in changes}:
         setattr(backend, concept, SimpleNamespace(**vars(getattr(backend, concept))))
     for each in changes:
-        verbs = vars(getattr(backend, each.concept))
-        verbs[each.verb] = partial(_call_and_confirm, store, verbs[each.verb])
+        verbs = getattr(backend, each.concept)
+        setattr(verbs, each.verb, partial(_call_and_confirm, store, getattr(verbs, each.verb)))
 
 
 async def _call_and_confirm(store: Store, operation: Callable[[Any], Awaitable[Any]], command: Any) -> Any:
@@ -42,7 +56,7 @@ async def _call_and_confirm(store: Store, operation: Callable[[Any], Awaitable[A
     confirmations = store.pool.confirmations
     if not confirmations.reach(since):
         try:
-            await store.calls.hot(CONFIRM, (True,), None)
+            await write_nothing(store)
         except FlowFabricError as error:
             raise OutcomeUnknown(f"{UNCONFIRMED} ({error.message})") from error
     if not (confirmations.reach(since) and confirmations.are_of_one_server(began)):

@@ -77,6 +77,7 @@ _VALUE: Final = frozenset({"22000", "22021", "22P05"})
 """A value the driver could not encode, or text that the server cannot keep."""
 _STALE: Final = frozenset({"42883", "42P01", "42703", "42804"})
 """Codes of a statement whose functions another version has replaced."""
+OTHER_FUNCTIONS: Final = "the store's functions are those of another version of FlowFabric"
 _REPLACED: Final = "cache lookup failed for function"
 """The message when that happens between planning and the call; the new function is there by then."""
 _PREPARED: Final = frozenset({"26000", "42P05"})
@@ -175,9 +176,7 @@ def _of_state(state: str, reason: str) -> Trouble:
     elif state in _VALUE:
         refusal = InvalidInput(f"the store cannot keep this value: {reason}")
     elif state in _STALE:
-        refusal = Unavailable(
-            f"the store's functions are those of another version of FlowFabric ({reason}): restart with that version"
-        )
+        refusal = Unavailable(f"{OTHER_FUNCTIONS} ({reason}): restart with that version")
     elif state in _PREPARED:
         refusal = Unavailable(
             f"prepared statements get lost on the way ({reason}): behind a proxy that pools transactions, add "

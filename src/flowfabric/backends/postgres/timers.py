@@ -11,6 +11,7 @@ from __future__ import annotations
 import time
 from typing import Final
 
+from flowfabric.backends.postgres.confirming import write_nothing
 from flowfabric.backends.postgres.store import Store
 from flowfabric.backends.postgres.wakes import Wakes
 from flowfabric.backends.waiting import wait_until_due
@@ -102,6 +103,10 @@ class PostgresTimers:
                 now = time.monotonic()
                 if now >= deadline or now - began < wait_s - _MARGIN_S or await self._is_earlier(until_ms):
                     return
+
+    async def probe(self) -> None:
+        """Wait for the locks of tables, the disk and the standby."""
+        await write_nothing(self._store)
 
     async def sweep(self) -> int:
         """Forget expired idempotency keys and old changes in bounded steps; return how many keys.

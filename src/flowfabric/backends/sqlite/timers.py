@@ -50,6 +50,10 @@ class SqliteTimers:
             is_manual=isinstance(self._clock, ManualClock),
         )
 
+    async def probe(self) -> None:
+        """Take the file's lock for writing."""
+        await self._writer.write(lambda _: None)
+
     async def sweep(self) -> int:
         """Forget expired idempotency keys and give free space back, a bounded step at a time."""
         cleaned = 0

@@ -88,6 +88,9 @@ class ValkeyTimers:
             self._wakeups, until_ms, timeout_s, now_ms=self._now_ms, is_manual=self._store.clock is not None
         )
 
+    async def probe(self) -> None:
+        """Do nothing: each look at the timers is a write."""
+
     async def sweep(self) -> int:
         """Put back hints that were lost, and begin to keep watch; one process at a time does either for all."""
         if not self._is_watching and self._store.clock is None:
