@@ -113,3 +113,13 @@ async def test_fsck_names_the_repair_of_a_route_without_revision(node):
 async def test_a_keyword_is_no_schema(keyword):
     with session.own_database() as url, pytest.raises(flowfabric.Misuse, match=f"{keyword} is a keyword"):
         await flowfabric.connect(f"{url}?schema={keyword}")
+
+
+async def test_a_probe_waits_for_every_table_of_runs(node, pair):
+    async with lines(node.url) as (line, _), line.transaction():
+        await line.execute("SELECT ff.store_confirm('{t}')")
+        assert not await line.fetch(
+            "SELECT c.relname FROM pg_class c JOIN pg_attribute a ON a.attrelid = c.oid AND a.attname = 'seq' "
+            "WHERE c.relnamespace = 'ff'::regnamespace AND c.relkind = 'r' AND NOT EXISTS ("
+            "SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND relation = c.oid AND mode = 'RowExclusiveLock')"
+        )

@@ -89,7 +89,7 @@ class ValkeyTimers:
         )
 
     async def probe(self) -> None:
-        """Do nothing: each look at the timers is a write."""
+        """Do nothing: each look at the timers is a write, on a cluster to the primary of the global keys."""
 
     async def sweep(self) -> int:
         """Put back hints that were lost, and begin to keep watch; one process at a time does either for all."""
