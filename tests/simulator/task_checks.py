@@ -86,8 +86,9 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
         for line in history.warnings
         if "attempt_abandoned" in line
     }
-    # No server may answer during the whole drain of a worker.
-    gone = {str(note.by) for note in history.notes["start"] if note.by.died_at and history.had("kill_server")}
+    # An outage may last for the whole drain of a worker.
+    had_outage = history.had("kill_server", "store_away", "full_disk")
+    gone = {str(note.by) for note in history.notes["start"] if note.by.died_at and had_outage}
     gone -= {call.by for call in history.called("worker.mark_dead") if call.is_ok}
     for run_id, run in outcome.runs.items() if not (is_unheard or history.had(*SILENCING_FAULTS)) else ():
         for event in run.lease_events if run.info.kind != scripted.KIND else ():
