@@ -65,6 +65,12 @@ class Batch(msgspec.Struct, frozen=True, kw_only=True):
     statement: str | None = None
     """SQL that runs in place of a function, with the same kind of result."""
 
+    def build_call(self, schema: str) -> str:
+        """Return the statement that calls the function."""
+        arrays = ", ".join(f"${at}::{kind}[]" for at, kind in enumerate(self.types, 1))
+        names = ", ".join(("at", "code", "message", "details", *self.columns, EVIDENCE))
+        return f"SELECT {names} FROM {schema}.{self.function}({arrays})"  # noqa: S608 -- all constants
+
 
 class _Command:
     __slots__ = ("answer", "bytes", "deadline", "key", "values")
@@ -88,10 +94,7 @@ class _Queue:
         self.under_way = 0
         self.busy: Final[set[str]] = set()
         """Keys of commands under way: the next command about the same thing waits until it is answered."""
-        given = ", ".join(f"${at}::{kind}[]" for at, kind in enumerate(batch.types, 1))
-        names = ", ".join(("at", "code", "message", "details", *batch.columns, EVIDENCE))
-        called = f"SELECT {names} FROM {schema}.{batch.function}({given})"  # noqa: S608 -- all constants
-        self.statement: Final = batch.statement or called
+        self.statement: Final = batch.statement or batch.build_call(schema)
 
 
 class Batches:

@@ -19,7 +19,6 @@ from flowfabric.backends.postgres import shapes
 from flowfabric.backends.postgres.batching import Batch
 from flowfabric.backends.postgres.calling import CALL_TIMEOUT_S, refusal
 from flowfabric.backends.postgres.catalog import Catalog, is_stale
-from flowfabric.backends.postgres.confirmations import EVIDENCE
 from flowfabric.backends.postgres.pool import Record, ran_out_of_time
 from flowfabric.backends.postgres.shapes import CreateCall
 from flowfabric.backends.postgres.store import Store
@@ -66,9 +65,7 @@ class Creator:
         self._catalog = catalog
         self._counts = store.layout.partitions
         self._retention_ms = store.retention_ms
-        given = ", ".join(f"${at}::{kind}[]" for at, kind in enumerate(shapes.TYPES, 1))
-        names = ", ".join(("at", "code", "message", "details", *shapes.ANSWERED, EVIDENCE))
-        self._statement: Final = f"SELECT {names} FROM {store.schema}.{shapes.FUNCTION}({given})"  # noqa: S608 -- all constants
+        self._statement: Final = CREATE.build_call(store.schema)
 
     async def create(self, command: ExecutionCreate) -> Created:
         """Create one execution."""
