@@ -28,7 +28,6 @@ WATCHED_FILES_MAX: Final = 2_000
 _SKIPPED: Final = frozenset(
     {"site-packages", "dist-packages", "node_modules", "__pycache__", "build", "dist"}
 )
-_LIBRARIES: Final = tuple(sysconfig.get_path(each) for each in ("stdlib", "purelib", "platlib"))
 _ADVICE: Final = (
     (r"uvloop\.Loop", f"set {LOOP_VARIABLE}=asyncio"),
     (
@@ -177,7 +176,8 @@ def _explain_failure(reference: str, error: BaseException) -> AppBroken:
         for frame in traceback.extract_tb(error.__traceback__)
         if "importlib" not in frame.filename and frame.filename != __file__
     ]
-    own = [frame for frame in own if not frame.filename.startswith(_LIBRARIES)] or own
+    libraries = tuple(sysconfig.get_path(each) for each in ("stdlib", "purelib", "platlib"))
+    own = [frame for frame in own if not frame.filename.startswith(libraries)] or own
     where = f" ({own[-1].filename}:{own[-1].lineno})" if own else ""
     meant = suggest(error, inspect.signature(App.task).parameters)
     advice = next((each for sign, each in _ADVICE if re.search(sign, str(error))), "repair it and try again")
