@@ -44,6 +44,18 @@ async def test_processes_go_on_without_the_sequences(node, kind, is_used):
         assert not (await first.maintenance.fsck()).findings
 
 
+async def test_no_change_is_missed_while_another_transaction_moves_the_feed(node):
+    async with opened(node.url) as (store,), lines(node.url) as (line, _):
+        after = (await store.change.read(ChangeRead())).next_cursor
+        await line.execute("SELECT pg_advisory_lock(hashtext('ff.change_number'), 0)")
+        for _ in range(2):  # without and with earlier changes
+            set_sequences_back(node, is_used=False)
+            made = await create(store)
+            page = await store.change.read(ChangeRead(after=after, wait_ms=10_000))
+            assert [each.execution_id for each in page.changes] == [made]
+            after = page.next_cursor
+
+
 async def test_a_serializable_enqueue_is_stored_or_refused(node):
     async with opened(node.url) as (store,), lines(node.url) as (line, _):
         made = [await create(store) for _ in range(3)]

@@ -30,6 +30,8 @@ DECLARE
     behind bigint := by_clock - 10000000;
 BEGIN
     IF coalesce(pg_sequence_last_value('ff.change_number'), 0) < behind THEN
+        PERFORM ff._catch_up('ff.change_number', greatest(f.after, (SELECT max(c.number) FROM ff.change c)))
+            FROM ff.feed f WHERE f.id = 1;
         IF pg_try_advisory_xact_lock(hashtext('ff.change_number'), 0) THEN
             IF nextval('ff.change_number') < behind THEN
                 PERFORM setval('ff.change_number', by_clock);
