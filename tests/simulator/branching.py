@@ -28,9 +28,14 @@ def cut(item: Item) -> list[Item]:
 
 
 @contextlib.asynccontextmanager
-async def _scope(seconds: float):
-    with anyio.move_on_after(seconds):
-        yield
+async def _time_limit(item: Item):
+    if "by_anyio" in item:
+        with anyio.move_on_after(item["timeout"]):
+            yield
+    else:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(item["timeout"]):
+                yield
 
 
 class Branching:
@@ -150,10 +155,9 @@ class Branching:
         if "counts_from" in item:
             return await self._until_deadline(item)
         values = []
-        with contextlib.suppress(TimeoutError):
-            async with (_scope if "by_anyio" in item else asyncio.timeout)(item["timeout"]):
-                for each in cut(item):
-                    values.append(await self.do(each))
+        async with _time_limit(item):
+            for each in cut(item):
+                values.append(await self.do(each))
         return values
 
     async def _until_deadline(self, item: Item) -> Any:

@@ -282,16 +282,20 @@ async def _lose_commits(store: Store, chance: random.Random) -> None:
         store.fail_over(snapshot)
 
 
-async def lose_admission(store: Store) -> None:
-    """Fail over to the moment just after the next lease of a run with a budget."""
+AIMED_FAILOVERS = {
+    "lose_admission": ("SELECT 1 FROM execution WHERE kind = 'paid' AND public_state = 'active'", 0.02),
+    "lose_frames": ("SELECT 1 FROM frame", 0.6),
+}
+
+
+async def _lose_after(store: Store, query: str, seconds: float) -> None:
+    """Lose the writes of some seconds, from the moment at which a query finds a row."""
     for _ in range(200):
         await store.wait_for_commits(1)
-        if store.connection.execute(
-            "SELECT 1 FROM execution WHERE kind = 'paid' AND public_state = 'active'"
-        ).fetchone():
+        if store.connection.execute(query).fetchone():
             with History.current.during("failover"):
                 snapshot = store.snapshot()
-                await pause(0.02)
+                await pause(seconds)
                 return store.fail_over(snapshot)
 
 
@@ -353,8 +357,8 @@ async def cause(cluster: Cluster, event: dict[str, Any]) -> None:
         return await ambush(cluster, random.Random(event["x"]), event["seconds"])
     if name == "stutter":
         return await stutter(cluster, random.Random(event["x"]), event["seconds"] * (not cluster.url))
-    if name == "lose_admission":
-        return None if cluster.url else await lose_admission(cluster.store)
+    if name in AIMED_FAILOVERS:
+        return None if cluster.url else await _lose_after(cluster.store, *AIMED_FAILOVERS[name])
     await pause(event["t"])
     if name == "locked_store":
         return None if cluster.url else await locked_store(cluster, event["seconds"])

@@ -8,6 +8,10 @@ from tests.simulator.cluster import LEASE_TTL_S
 from tests.simulator.drawer import Event
 from tests.simulator.tasks import BUDGET, RENAMED, Item
 
+STEPS = [{"do": "step", "name": f"step{number}", "seconds": 0.25} for number in range(10)]
+FRAMES = [{"do": "stream", "name": f"stream{number}", "count": 1, "flush": 1} for number in range(10)]
+SPEECH = [item for pair in zip(FRAMES, STEPS, strict=True) for item in pair]
+
 
 def runs_for(events: list[Event]) -> list[Event]:
     return [
@@ -18,7 +22,17 @@ def runs_for(events: list[Event]) -> list[Event]:
         *_partly_undone_call(events),
         *_line_before_a_wait(events),
         *_queue_at_a_gate(events),
+        *_expired_scope(events),
     ]
+
+
+def _expired_scope(events: list[Event]) -> list[Event]:
+    """Return a run that starts again after a limit of AnyIO has cut off its second step, in every 16th scenario."""
+    steps = [{"do": "step", "name": f"step{number}", "seconds": 2} for number in range(2)]
+    within = {"do": "within", "name": "within", "items": steps, "timeout": 3, "by_anyio": 1}
+    plan = [within, {"do": "sleep", "name": "nap", "seconds": 2}]
+    run = {"act": "submit", "id": "scoped", "namespace": "default", "kind": "simple", "t": 0, "plan": plan}
+    return [run] * (len(events) % 16 == 1)
 
 
 def _queue_at_a_gate(events: list[Event]) -> list[Event]:
@@ -47,15 +61,12 @@ def _partly_undone_call(events: list[Event]) -> list[Event]:
 
 def _writes_at_failovers(events: list[Event]) -> list[Event]:
     """Return runs that store steps or frames all through a failover, and start again afterwards."""
-    steps = [{"do": "step", "name": f"step{number}", "seconds": 0.25} for number in range(10)]
-    frames = [{"do": "stream", "name": f"stream{number}", "count": 1, "flush": 1} for number in range(10)]
-    speech = [item for pair in zip(frames, steps, strict=True) for item in pair]
     run, sleep = {"act": "submit", "namespace": "default"}, {"do": "sleep", "name": "sleep", "seconds": 1}
     times = [each["t"] for each in events if each.get("fault") == "failover"]
     return [
         run | {"id": f"writes{at}.{number}", "t": max(0, t - 1), "kind": kind, "plan": [*plan, sleep]}
         for at, t in enumerate(times)
-        for number, (kind, plan) in enumerate([("simple", steps), ("isolated", steps), ("simple", speech)])
+        for number, (kind, plan) in enumerate([("simple", STEPS), ("isolated", STEPS), ("simple", SPEECH)])
     ]
 
 

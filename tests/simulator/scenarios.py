@@ -153,6 +153,7 @@ def _draw(seed: str) -> list[Event]:
         *_stutter(seed),
         *_brief_retention(seed),
         *_lost_admission(seed),
+        *_lost_frames(seed),
         *_locked_store(seed),
     ]
 
@@ -174,6 +175,12 @@ def _lost_admission(seed: str) -> list[Event]:
     run = {"act": "submit", "id": "unadmitted", "namespace": "default", "kind": "paid", "t": 0, "plan": plan}
     fault = {"act": "fault", "fault": "lose_admission", "t": 0}
     return [run, fault] * (random.Random(f"{seed}/admission").random() < 0.04)
+
+
+def _lost_frames(seed: str) -> list[Event]:
+    run = {"act": "submit", "id": "speaker", "namespace": "default", "kind": "simple", "t": 0}
+    fault = {"act": "fault", "fault": "lose_frames", "t": 0}
+    return [run | {"plan": meetings.SPEECH}, fault] * (random.Random(f"{seed}/frames").random() < 0.04)
 
 
 def _brief_retention(seed: str) -> list[Event]:
