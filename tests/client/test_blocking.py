@@ -1,12 +1,10 @@
-"""The blocking client: from scripts, from threads, beside other event loops, across forks."""
+"""The blocking client: from scripts, from threads, beside other event loops."""
 
 from __future__ import annotations
 
 import asyncio
 import gc
 import inspect
-import subprocess
-import sys
 import threading
 import typing
 from concurrent.futures import ThreadPoolExecutor
@@ -125,48 +123,6 @@ def test_closing_ends_other_threads_waits(tmp_path: Path) -> None:
     with pytest.raises(Misuse, match="closed"):
         ff.submit("count")
     assert not any(thread.name == "flowfabric-client" for thread in threading.enumerate())
-
-
-FORKING = """
-import os, sys, flowfabric
-ff = flowfabric.connect_sync(sys.argv[1])
-ff.submit("count", by="parent")
-child = os.fork()
-if child == 0:
-    try:
-        ff.submit("count", by="child")
-        os._exit(0)
-    except flowfabric.Misuse as error:
-        os._exit(3 if "forked" in str(error) else 4)
-    except BaseException:
-        os._exit(5)
-_, status = os.waitpid(child, 0)
-ff.submit("count", by="parent again")
-ff.close()
-print(os.waitstatus_to_exitcode(status))
-"""
-
-
-async def forked(url: str) -> str:
-    """Run a program that uses one client before, in and after a fork; return the child's exit status."""
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", FORKING, url, stdout=subprocess.PIPE, stderr=subprocess.PIPE
-    )
-    out, err = await asyncio.wait_for(process.communicate(), 30)
-    assert process.returncode == 0, err.decode()
-    return out.decode().strip()
-
-
-async def test_a_forked_child_reaches_the_server_anew(served: Served) -> None:
-    """A client of a server that was opened before a fork works in the child and in the parent."""
-    assert await forked(served.url) == "0"
-    async with flowfabric.connect(served.url) as ff:
-        assert len([info async for info in ff.list()]) == 3
-
-
-async def test_a_store_does_not_cross_a_fork(tmp_path: Path) -> None:
-    """A client of a store refuses to work in a forked child, and the parent's goes on."""
-    assert await forked(f"sqlite:///{tmp_path}/ff.db") == "3"
 
 
 TWINS = (

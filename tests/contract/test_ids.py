@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import uuid
 from itertools import product
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given, strategies as st
@@ -217,3 +218,13 @@ def test_minted_uuids_are_distinct_and_of_version_4() -> None:
     minted = {ids.mint_uuid() for _ in range(1_000)}
     assert len(minted) == 1_000
     assert minted == {str(uuid.UUID(each, version=4)) for each in minted}
+
+
+@pytest.mark.parametrize("changed", ["os.getpid", "time.time_ns"])
+def test_a_copy_of_the_process_takes_new_randomness(changed: str) -> None:
+    """A fork has another process id, and a restored snapshot another time."""
+    with patch("time.time_ns", return_value=0):
+        ids._stock.cache_clear()
+        ids.mint_uuid()
+        with patch(changed, return_value=10**8), patch("os.urandom", bytes):
+            assert ids.mint_uuid() == "00000000-0000-4000-8000-000000000000"

@@ -102,7 +102,7 @@ def simulate(case: Case, history_file: Path | None = None) -> Report:
         planting.plant(case.planted)
     limits.RETENTION_TO_UNDO_MS = RETENTION_TO_UNDO_MS
     limits.RETENTION_OF_KEYED_FLOW_MS = RETENTION_MS
-    ids._minted.clear()
+    ids._stock.cache_clear()
     loop = (RealTimeLoop if case.url else Loop)(case.seed)
     simulation = Simulation(case)
     history = simulation.history

@@ -53,9 +53,8 @@ _MEMORY: Final = ":memory:"
 _MODE_WAL: Final = "wal"
 
 _open_lock: Final = threading.Lock()
-_open_here: Final[dict[tuple[int, int], int]] = {}
-_open_in_parent: Final[set[tuple[int, int]]] = set()
-"""Files that were open when this process forked. SQLite here would take the parent's locks for its own."""
+_open_here: Final[dict[tuple[int, int], list[int]]] = {}
+"""The process of each store that has a file open. After a fork, SQLite would take the parent's locks for its own."""
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True):
@@ -112,12 +111,13 @@ def hold(target: Target) -> tuple[int, int] | None:
                 _create(path)
             key = identity(path)
         assert key is not None, "the file was just created or looked at"
-        if key in _open_in_parent:
+        if any(each != os.getpid() for each in _open_here.get(key, ())):
             raise Misuse(
-                f"{path} was open when this process forked, and SQLite cannot keep the two apart: open it in a process "
-                'that was started afresh (by subprocess, or multiprocessing with "spawn")'
+                f"{path} was open when this process forked, and SQLite cannot keep the two apart: close it before the "
+                'fork, or start each process afresh (multiprocessing with "spawn", uWSGI with --lazy-apps, Gunicorn '
+                "without --preload)"
             )
-        _open_here[key] = _open_here.get(key, 0) + 1
+        _open_here.setdefault(key, []).append(os.getpid())
         return key
 
 
@@ -126,18 +126,9 @@ def release(key: tuple[int, int] | None) -> None:
     if key is None:
         return
     with _open_lock:
-        _open_here[key] -= 1
+        _open_here[key].pop()
         if not _open_here[key]:
             del _open_here[key]
-
-
-def _after_in_child() -> None:
-    _open_in_parent.update(_open_here)
-    _open_here.clear()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_in_child)
 
 
 def identity(path: Path) -> tuple[int, int] | None:
