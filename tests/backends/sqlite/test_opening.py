@@ -227,6 +227,33 @@ async def test_many_open_a_new_file_at_once(tmp_path: Path) -> None:
         await store.close()
 
 
+async def test_a_store_opens_at_each_moment_of_its_creation(tmp_path: Path, monkeypatch) -> None:
+    """Another process may come at that moment, or the first one may die."""
+    moments, plain = set(), opening.connect
+
+    def note_files(_: str) -> None:
+        files = tmp_path.glob("new.db*")
+        moments.add(
+            frozenset((each.name, each.read_bytes()) for each in files if each.suffix in {".db", ".db-wal"})
+        )
+
+    def traced(*args, **options):
+        connection = plain(*args, **options)
+        connection.set_trace_callback(note_files)
+        return connection
+
+    with monkeypatch.context() as patched:
+        patched.setattr(opening, "connect", traced)
+        await (await connect(url_of(tmp_path / "new.db"))).close()
+    assert len(moments) >= 5
+    for number, files in enumerate(moments):
+        for name, data in files:
+            (tmp_path / f"{number}{name}").write_bytes(data)
+        async with opened(path := tmp_path / f"{number}new.db") as store:
+            await create(store)
+            assert int.from_bytes(path.read_bytes()[68:72]) == opening.APPLICATION_ID
+
+
 async def test_time_never_goes_back(tmp_path: Path) -> None:
     """A store opened with a clock that is behind goes on from the latest instant it stored."""
     path = tmp_path / "store.db"

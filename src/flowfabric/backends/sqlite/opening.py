@@ -201,6 +201,8 @@ def _inspect(path: Path) -> bool:
         raise Corrupt(f"{path} is truncated: restore a backup")
     application_id = int.from_bytes(header[68:72], "big")
     version = int.from_bytes(header[60:64], "big")
+    if application_id == 0 and _is_begun(header):
+        return True
     if application_id != APPLICATION_ID:
         raise Misuse(
             f"{path} is a SQLite file of another application, not a FlowFabric store. Name another file. "
@@ -211,6 +213,11 @@ def _inspect(path: Path) -> bool:
     if not _log_bytes(path):
         _refuse_damage(path, header, size)
     return False
+
+
+def _is_begun(header: bytes) -> bool:
+    """Say whether a file is as the first write of `_mark` leaves it: one page, no log, incremental vacuum."""
+    return header[18] == 1 and header[28:32] == header[64:68] == b"\0\0\0\1"
 
 
 def _refuse_damage(path: Path, header: bytes, size: int) -> None:
@@ -306,8 +313,8 @@ def connect_writer(target: Target) -> sqlite3.Connection:
 
 
 def _mark(connection: sqlite3.Connection) -> None:
-    """Say in a new store's header what it is, before anything else is in it."""
-    if connection.execute(_SQL["read_page_count"]).fetchone()[0] == 0:
+    """Mark a new file as a store. That takes two commits, and another process may have made only the first."""
+    if connection.execute(_SQL["read_page_count"]).fetchone()[0] <= 1:
         connection.execute(_SQL["auto_vacuum"])
         connection.execute(_SQL["application_id"])
 
