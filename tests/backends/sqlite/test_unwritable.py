@@ -115,8 +115,8 @@ async def test_a_lost_file_is_unavailable(tmp_path: Path) -> None:
     path = tmp_path / "store.db"
     async with opened(path) as store:
         await create(store)
-        kept = path.rename(tmp_path / "moved.db")
         await store.writer.alone(lambda connection: connection.close())
+        kept = path.rename(tmp_path / "moved.db")
         for _ in range(2):
             with pytest.raises(FlowFabricError):
                 await create(store)

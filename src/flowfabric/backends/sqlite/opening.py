@@ -22,6 +22,7 @@ import msgspec
 from flowfabric.backends import assets, holders, migrations
 from flowfabric.backends.migrations import EarlierStore
 from flowfabric.backends.sqlite import disk, faults
+from flowfabric.backends.sqlite.locks import OpenFile
 from flowfabric.backends.sqlite.rows import decode_record
 from flowfabric.backends.upgraded import tell_upgraded
 from flowfabric.backends.urls import file_name
@@ -53,8 +54,7 @@ _MEMORY: Final = ":memory:"
 _MODE_WAL: Final = "wal"
 
 _open_lock: Final = threading.Lock()
-_open_here: Final[dict[tuple[int, int], list[int]]] = {}
-"""The process of each store that has a file open. After a fork, SQLite would take the parent's locks for its own."""
+_open_here: Final[dict[tuple[int, int], OpenFile]] = {}
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True):
@@ -94,7 +94,7 @@ def parse_url(url: str) -> Target:
     return Target(url=url, path=Path(name).absolute())
 
 
-def hold(target: Target) -> tuple[int, int] | None:
+def hold(target: Target) -> OpenFile | None:
     """Check that a file may be opened and note that it is open in this process; `release` takes that back.
 
     Raises: Misuse (not a store, newer version, network file system), Corrupt, Unavailable.
@@ -111,24 +111,25 @@ def hold(target: Target) -> tuple[int, int] | None:
                 _create(path)
             key = identity(path)
         assert key is not None, "the file was just created or looked at"
-        if any(each != os.getpid() for each in _open_here.get(key, ())):
+        file = _open_here.setdefault(key, OpenFile(path, key))
+        if file.pid != os.getpid():  # SQLite would take the parent's locks for its own
             raise Misuse(
                 f"{path} was open when this process forked, and SQLite cannot keep the two apart: close it before the "
                 'fork, or start each process afresh (multiprocessing with "spawn", uWSGI with --lazy-apps, Gunicorn '
                 "without --preload)"
             )
-        _open_here.setdefault(key, []).append(os.getpid())
-        return key
+        file.holders += 1
+        return file
 
 
-def release(key: tuple[int, int] | None) -> None:
+def release(file: OpenFile | None) -> None:
     """Note that a store that `hold` answered for is closed."""
-    if key is None:
+    if file is None:
         return
     with _open_lock:
-        _open_here[key].pop()
-        if not _open_here[key]:
-            del _open_here[key]
+        file.holders -= 1
+        if not file.holders:
+            _open_here.pop(file.key).close()
 
 
 def identity(path: Path) -> tuple[int, int] | None:

@@ -23,6 +23,7 @@ from flowfabric.backends.clock import Clock, ManualClock
 from flowfabric.backends.room import Refusals
 from flowfabric.backends.sqlite import faults, opening
 from flowfabric.backends.sqlite.catalog import Catalog
+from flowfabric.backends.sqlite.locks import OpenFile
 from flowfabric.backends.sqlite.news import News
 from flowfabric.backends.sqlite.opening import Target
 from flowfabric.backends.sqlite.pacing import Pacer
@@ -151,6 +152,7 @@ class Writer:
     def __init__(
         self,
         target: Target,
+        file: OpenFile | None,
         connection: sqlite3.Connection,
         clock: Clock,
         wakeups: Wakeups,
@@ -159,7 +161,7 @@ class Writer:
     ) -> None:
         self._target = target
         self._connection: sqlite3.Connection | None = connection
-        self._file = opening.identity(target.path) if target.path is not None else None
+        self._file = file
         self._clock = clock
         self._wakeups = wakeups
         self._post = post
@@ -299,6 +301,8 @@ class Writer:
                 self._fail(group, error)
             self._tend(idle=False)
         self.pacer.close()
+        if self._file is not None:
+            self._file.unpin()
         self._disconnect()
 
     def _next_job(self) -> _Job | None:
@@ -327,6 +331,7 @@ class Writer:
         try:
             transaction = self._begin()
         except Exception as error:
+            self._end_turn()
             self._fail(jobs, error)
             return
         changes = transaction.connection.total_changes
@@ -353,6 +358,7 @@ class Writer:
             self._undo(reopen=True)
             self._fail(jobs, error, committing=True)
             return
+        self._end_turn()
         self._keep(transaction.now_ms)
         self._event_id = transaction.event_id
         self._log.wrote(changed)
@@ -366,14 +372,14 @@ class Writer:
         alone = [job for job in jobs if job.alone is not None]
         for job in alone:
             try:
-                if self._connection is None:
-                    self._connection = opening.connect_writer(self._target)
-                    self._version = -1
+                connection = self._lock(BUSY_PATIENCE_S)
+                connection.execute(_ROLLBACK)  # the turn stays
                 assert job.alone is not None, "just looked at"
-                job.reply = job.alone(self._connection)
+                job.reply = job.alone(connection)
                 self._log.wrote(1)
             except Exception as error:
                 job.error = _contract_error(error, committing=False)
+            self._end_turn()
         self._answer(alone, [])
         return [job for job in jobs if job.alone is None]
 
@@ -387,6 +393,11 @@ class Writer:
         except BaseException:
             self._undo()
             raise
+        self._end_turn()
+
+    def _end_turn(self) -> None:
+        if self._file is not None:
+            self._file.end_turn(self)
 
     def _lock(self, patience_s: float) -> sqlite3.Connection:
         """Begin a transaction that may write, when it is this process's turn."""
@@ -399,9 +410,12 @@ class Writer:
         pause_s = 0.000_2
         while True:
             try:
+                if self._file is not None:
+                    self._file.take_turn(self)
                 connection.execute(_BEGIN)
                 break
             except sqlite3.Error as error:
+                self._end_turn()
                 now = time.monotonic()
                 deadline = deadline or now + patience_s
                 if not faults.is_busy(error) or now > deadline:
@@ -442,8 +456,10 @@ class Writer:
 
     def _refuse_moved(self) -> None:
         path = self._target.path
-        if path is not None and opening.identity(path) != self._file:
-            raise Unavailable(MOVED)
+        if path is not None and self._file is not None:
+            if opening.identity(path) != self._file.key:
+                raise Unavailable(MOVED)
+            self._file.refuse_deleted()
 
     def _undo(self, *, reopen: bool = False) -> None:
         """Roll back; with `reopen`, let go of a file's connection, so that the next group starts from scratch."""
@@ -458,6 +474,7 @@ class Writer:
             reopen = True
         if reopen and self._target.path is not None:
             self._disconnect()
+        self._end_turn()
 
     def _disconnect(self) -> None:
         """Close the log's connection first: the last one that is closed copies what is left."""
