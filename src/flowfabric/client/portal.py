@@ -7,19 +7,44 @@ deadlock with it. A call from the portal's own thread could, and is refused.
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import os
+import sys
 import threading
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from flowfabric.client.greenlets import keep_loop_to_itself
 from flowfabric.contract.errors import Misuse
+from flowfabric.deadlines import drop_error
 
 STOP_TIMEOUT_S: Final = 10.0
 
 Result = TypeVar("Result")
+
+
+def _run_aside(
+    in_executor: Callable[..., asyncio.Future[Any]], executor: object, work: Callable[..., Any], *args: Any
+) -> asyncio.Future[Any]:
+    """Run blocking work in a pool, or on the loop once the main thread has ended: Python shuts all pools down then."""
+    try:
+        return in_executor(executor, work, *args)
+    except RuntimeError as error:
+        if "shutdown" not in str(error):  # work for which no thread can start stays queued
+            raise
+    done = asyncio.get_running_loop().create_future()
+    try:
+        done.set_result(work(*args))
+    except Exception as error:
+        done.set_exception(error)
+    return done
+
+
+def _report(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """A client may stay open until its program ends."""
+    if not sys.is_finalizing():
+        loop.default_exception_handler(context)
 
 
 class Portal:
@@ -27,6 +52,8 @@ class Portal:
 
     def __init__(self, name: str = "flowfabric-client") -> None:
         self._loop: asyncio.AbstractEventLoop = asyncio.new_event_loop()
+        self._loop.run_in_executor = partial(_run_aside, self._loop.run_in_executor)  # pyright: ignore[reportAttributeAccessIssue]
+        self._loop.set_exception_handler(_report)
         self._stopped: bool = False
         # Whatever is scheduled under it before `stop` is seen, and cancelled, by the loop's last round.
         # Reentrant, because the garbage collector may close an iteration while this thread holds it.
@@ -50,7 +77,8 @@ class Portal:
             task.cancel()
         self._loop.run_until_complete(asyncio.gather(*tasks, return_exceptions=True))
         self._loop.run_until_complete(self._loop.shutdown_asyncgens())
-        self._loop.run_until_complete(self._loop.shutdown_default_executor())
+        with suppress(RuntimeError):  # Python 3.12 starts no thread for an exit handler
+            self._loop.run_until_complete(self._loop.shutdown_default_executor())
         self._loop.close()
 
     def call(self, work: Coroutine[Any, Any, Result]) -> Result:
@@ -58,28 +86,41 @@ class Portal:
 
         An interrupt of the waiting thread cancels the coroutine. Raises: `Misuse` from the portal's own thread.
         """
-        future = self._schedule(work)
-        try:
-            return future.result()
-        except concurrent.futures.CancelledError as error:
-            raise Misuse("this client was closed during the call") from error
-        except BaseException:
-            future.cancel()
-            raise
+        # No future: a signal handler may interrupt this thread while it holds a future's lock, which the loop needs.
+        is_running = threading.Lock()
+        is_running.acquire()
+        started: list[asyncio.Task[Result]] = []
 
-    def _schedule(self, work: Coroutine[Any, Any, Result]) -> concurrent.futures.Future[Result]:
-        problem = self._problem()
-        if problem is None:
+        def start() -> None:
+            started.append(task := self._loop.create_task(work))
+            task.add_done_callback(drop_error)
+            task.add_done_callback(lambda _: is_running.release())
+
+        try:
+            if problem := self._schedule(start):
+                work.close()
+                raise Misuse(problem)
+            is_running.acquire()
+        except BaseException:
+            self._schedule(lambda: started and started[0].cancel())
+            raise
+        if started[0].cancelled():
+            raise Misuse("this client was closed during the call")
+        return started.pop().result()
+
+    def _schedule(self, callback: Callable[[], object]) -> str | None:
+        """Have the loop call a function, or return why it cannot."""
+        if (problem := self._problem()) is None:
             with self._scheduling:
-                problem = self._problem()
-                if problem is None:
-                    return asyncio.run_coroutine_threadsafe(work, self._loop)
-        work.close()
-        raise Misuse(problem)
+                if (problem := self._problem()) is None:
+                    self._loop.call_soon_threadsafe(callback)
+        return problem
 
     def _problem(self) -> str | None:
         if self.pid != os.getpid():
             return "this client was opened before the process forked: open one after the fork"
+        if sys.is_finalizing():
+            return "Python is shutting down and has stopped the client's thread: make this call earlier"
         if threading.get_ident() == self._thread.ident:
             return "a blocking call from the client's own event loop would wait for itself: use the async client there"
         return "this client is closed" if self._stopped else None
