@@ -87,3 +87,16 @@ def test_how_runs_end_has_codes_of_its_own(name: str) -> None:
     assert BY_CODE.get(kind.code) in (None, kind)
     error = pickle.loads(pickle.dumps(kind("why", execution_id="x")))
     assert (type(error), error.message, error.details["execution_id"]) == (kind, "why", "x")
+
+
+def test_errors_of_tasks_survive_pickling() -> None:
+    """Else a process pool that gets one breaks or hangs."""
+    import pickle
+
+    for error in (
+        flowfabric.StepFailed("pay", "ValueError", "why", flowfabric.PermanentError.failure_class, "card"),
+        flowfabric.SignalTimeout("review"),
+        flowfabric.PermanentError("why", category="card"),
+    ):
+        copy = pickle.loads(pickle.dumps(error))
+        assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))

@@ -52,6 +52,14 @@ class HandlerError(Exception):
         if category is not None:
             self.category = category
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """Leave `__init__` out of a copy: subclasses take other arguments than they keep."""
+        return _make_empty, (type(self),), {**vars(self), "args": self.args}
+
+
+def _make_empty(kind: type[HandlerError]) -> HandlerError:
+    return kind.__new__(kind)
+
 
 class PermanentError(HandlerError):
     """Fail for good: trying again cannot help. A category listed in the task's `retry_on` is retried all the same."""
