@@ -1,6 +1,7 @@
-"""State with futures, tasks or locks, for a store that takes calls from any event loop.
+"""State with futures, tasks or locks belongs to one event loop.
 
-Each loop has its own and meets the others in the store alone, as processes do.
+SQLite takes calls from any loop: each has its own state and meets the others in the store alone, as processes do. Other
+stores refuse a foreign loop, before its call joins a queue of theirs: it would fail or strand the calls beside it.
 """
 
 from __future__ import annotations
@@ -10,7 +11,19 @@ import threading
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
+from flowfabric.contract.errors import Misuse
+
 T = TypeVar("T")
+
+
+def check_loop(own: asyncio.AbstractEventLoop | None) -> asyncio.AbstractEventLoop:
+    """Return the running loop. Raises `Misuse` if a store or client belongs to another one."""
+    loop = asyncio.get_running_loop()
+    if own is not loop and own is not None:
+        raise Misuse(
+            "this client belongs to another event loop: open one client per loop, or use connect_sync in threads"
+        )
+    return loop
 
 
 class PerLoop(Generic[T]):

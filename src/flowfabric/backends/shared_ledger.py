@@ -23,6 +23,7 @@ from flowfabric.backends.background import CLOSED
 from flowfabric.backends.clock import Clock
 from flowfabric.backends.deciding import DecisionRequest
 from flowfabric.backends.pending_changes import Change, CommitResult, Draft, LoadedRuns
+from flowfabric.backends.per_loop import check_loop
 from flowfabric.chance import CHANCE
 from flowfabric.contract.documents import Wanted
 from flowfabric.contract.errors import OutcomeUnknown, Unavailable, own_copy
@@ -91,6 +92,7 @@ class SharedLedger:
     def __init__(self, records: Records, spawn: Spawn, clock: Clock | None = None) -> None:
         self._records = records
         self._spawn = spawn
+        self._loop: Final = asyncio.get_running_loop()
         self._clock = clock
         """The clock of tests."""
         self._queues: Final[dict[ExecutionId, deque[_Caller]]] = {}
@@ -99,7 +101,7 @@ class SharedLedger:
 
     async def settle(self, asked: DecisionRequest) -> Decision[Any]:
         """Load, decide and write."""
-        caller = _Caller(asked, asyncio.get_running_loop().create_future())
+        caller = _Caller(asked, check_loop(self._loop).create_future())
         queue = self._queues.get(asked.execution_id)
         if queue is None:
             queue = self._queues[asked.execution_id] = deque((caller,))

@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
+from flowfabric.backends.per_loop import PerLoop
 from flowfabric.client import resend
 from flowfabric.contract import ids
 from flowfabric.contract.backend import Capabilities, Stores
@@ -32,7 +33,7 @@ class Creating:
     def __init__(self, stores: Stores) -> None:
         self._stores: Stores = stores
         self._known: Capabilities | None = None
-        self._minted: Iterator[ExecutionId] = iter(())
+        self._minted: PerLoop[Iterator[ExecutionId]] = PerLoop(lambda: iter(()))
 
     async def __call__(self, create: Callable[[Command], Awaitable[Reply]], command: Command) -> Reply:
         """Carry out `create` with this command, again as long as nobody says what became of it.
@@ -67,6 +68,7 @@ class Creating:
         if not resend.lacks_id(command):
             return command
         if self._known is None:
-            self._known = await self._stores.capabilities()
-            self._minted = ids.mint_execution_ids(self._known.partitions, self._known.in_a_row)
-        return resend.with_ids(command, self._known.partitions, self._minted)
+            known = await self._stores.capabilities()
+            self._minted = PerLoop(lambda: ids.mint_execution_ids(known.partitions, known.in_a_row))
+            self._known = known
+        return resend.with_ids(command, self._known.partitions, self._minted.get())

@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
+from flowfabric.backends.per_loop import check_loop
 from flowfabric.backends.renewing import renew_all
 from flowfabric.client import older, resend
 from flowfabric.client.endpoint import parse_endpoint
@@ -291,7 +292,7 @@ class HttpStores:
         check: Callable[[], None] | None = getattr(command, "check", None)
         if check is not None:
             check()
-        loop = asyncio.get_running_loop()
+        loop = check_loop(self._transport.loop)
         begun = loop.time()
         if isinstance(command, FlowCreate) and command.flow_id is None:
             known = self._capabilities or await self._learn_first(begun + self._timeout_s)

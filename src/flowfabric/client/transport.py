@@ -24,6 +24,7 @@ from aiohttp.connector import Connection
 from aiohttp.tracing import Trace
 from yarl import URL
 
+from flowfabric.backends.per_loop import check_loop
 from flowfabric.client.endpoint import Endpoint
 from flowfabric.client.proxy import PROXY_VARIABLE, find_proxy
 from flowfabric.client.resend import retry_after_s
@@ -141,7 +142,7 @@ class Transport:
         self._reply_bytes_max: int = reply_bytes_max
         self._session: aiohttp.ClientSession | None = None
         self._connector: _Connector | None = None
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self.loop: asyncio.AbstractEventLoop | None = None
         self._turns: asyncio.Semaphore | None = None
         self._uploads: int = 0
         self._uploads_max: float = math.inf
@@ -236,11 +237,10 @@ class Transport:
             raise self._trouble(error, request, sent=True, seconds=timeout_s) from error
 
     def _open(self) -> aiohttp.ClientSession:
-        loop = asyncio.get_running_loop()
         if self.closed:
             raise Trouble(Unavailable("this client is closed"), sent=False)
+        self.loop = check_loop(self.loop)
         if self._session is None:
-            self._loop = loop
             self._turns = asyncio.Semaphore(CONNECTIONS_MAX)
             self._connector = _Connector(limit=0, keepalive_timeout=KEEPALIVE_S)
             self._session = aiohttp.ClientSession(
@@ -251,8 +251,6 @@ class Transport:
                 headers=self._headers,
                 skip_auto_headers=("Content-Type",),
             )
-        elif self._loop is not loop:
-            raise Misuse("this client belongs to another event loop: open one client per loop")
         return self._session
 
     @asynccontextmanager

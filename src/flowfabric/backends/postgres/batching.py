@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
+from flowfabric.backends.per_loop import check_loop
 from flowfabric.backends.postgres.confirmations import EVIDENCE
 from flowfabric.backends.postgres.connecting import LOCK_TIMEOUT_MS
 from flowfabric.backends.postgres.driver import Record
@@ -102,6 +103,7 @@ class Batches:
 
     def __init__(self, send: Send, schema: str) -> None:
         self._send = send
+        self._loop: Final = asyncio.get_running_loop()
         self._schema = schema
         self._queues: Final[dict[Batch, _Queue]] = {}
         self._tasks: Final[set[asyncio.Task[None]]] = set()
@@ -119,7 +121,7 @@ class Batches:
         if len(queue.waiting) >= WAITING_MOST:
             raise Unavailable("too many calls wait for the store; nothing was executed")
         size = _size(batch, values) if batch.is_heavy else 0
-        command = _Command(values, key, asyncio.get_running_loop().create_future(), size)
+        command = _Command(values, key, check_loop(self._loop).create_future(), size)
         queue.waiting.append(command)
         if queue.under_way < LANES:
             self._start(queue)

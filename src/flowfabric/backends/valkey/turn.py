@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final, Generic, TypeVar
 
 from flowfabric.backends.background import Background
+from flowfabric.backends.per_loop import check_loop
 from flowfabric.contract.errors import Unavailable, own_copy
 
 Entry = TypeVar("Entry")
@@ -20,13 +21,15 @@ class Turns(Generic[Entry]):
 
     def __init__(self, deal: Callable[[list[Entry]], Coroutine[Any, Any, None]]) -> None:
         self._deal: Final = deal
+        self._loop: Final = asyncio.get_running_loop()
         self._turn: list[Entry] = []
         self.spawn: Final = Background().spawn
 
     def add(self, entry: Entry) -> None:
         """Have an entry dealt with, together with the others of this turn."""
+        check_loop(self._loop)
         if not self._turn:
-            asyncio.get_running_loop().call_soon(self._start)
+            self._loop.call_soon(self._start)
         self._turn.append(entry)
 
     def _start(self) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from flowfabric.backends.background import CLOSED
+from flowfabric.backends.per_loop import check_loop
 from flowfabric.backends.valkey.wire.address import Address, Endpoint
 from flowfabric.backends.valkey.wire.blocking import BlockingConnection
 from flowfabric.backends.valkey.wire.connection import Connection, ConnectionLost, Group
@@ -128,7 +129,7 @@ class Client:
         Raises: Unavailable when the deadline passed and nothing was executed, OutcomeUnknown when the commands were
         sent and their replies did not come, Misuse.
         """
-        self._check_loop()
+        check_loop(self._loop)
         deadline = self._now() + (self._timeout_s if timeout_s is None else timeout_s)
         data = encode(commands)
         node = self._by_slot[slot]
@@ -159,10 +160,6 @@ class Client:
         )
         return await call.finish(node, outcome)
 
-    def _check_loop(self) -> None:
-        if asyncio.get_running_loop() is not self._loop:
-            raise Misuse("this store belongs to another event loop: open one client per loop")
-
     async def on_node(
         self,
         node: str,
@@ -175,7 +172,7 @@ class Client:
 
         Raises: as `execute`; Unavailable at once when the server is no primary (any more).
         """
-        self._check_loop()
+        check_loop(self._loop)
         if self._topology.is_closed:
             raise Unavailable(CLOSED)
         deadline = self._now() + (self._timeout_s if timeout_s is None else timeout_s)
