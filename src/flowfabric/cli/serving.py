@@ -137,6 +137,7 @@ async def worker(  # noqa: PLR0913, PLR0917 -- options, each given by name on th
     from flowfabric.worker.entry import WorkerSettings, work
     from flowfabric.worker.loading import load_app
     from flowfabric.worker.task_output import keep_prints
+    from flowfabric.worker.threads import refuse_green_threads
 
     level, style = configure_logs(log_level, log_format)
     chosen = session.target
@@ -160,6 +161,7 @@ async def worker(  # noqa: PLR0913, PLR0917 -- options, each given by name on th
     )
     keep_prints()
     loaded = load_app(app)
+    refuse_green_threads()
     if not (session.server or session.store):
         _warn_of_late_url(chosen.url)
     if processes > 1 or reload:

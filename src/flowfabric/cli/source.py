@@ -51,6 +51,7 @@ class AppSource:
         Raises: `Misuse` when there is none, or its code fails, with the place in it.
         """
         from flowfabric.worker.loading import AppBroken, load_app
+        from flowfabric.worker.threads import refuse_green_threads
 
         for name, module in list(sys.modules.items()):
             if _file_of(module) in self._files:
@@ -63,13 +64,15 @@ class AppSource:
             os.chdir(self._folder)  # a task may have left it
         importlib.invalidate_caches()
         try:
-            return load_app(self.reference)
+            app = load_app(self.reference)
         except AppBroken as error:
             if error.__cause__ is not None:
                 self._add(_files_of_error(error.__cause__))
             raise
         finally:
             self._note()
+        refuse_green_threads()
+        return app
 
     def _note(self) -> None:
         file = self._file

@@ -6,6 +6,7 @@ in, and what that process forks can use nothing of it.
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Callable
 from typing import Final
@@ -21,7 +22,9 @@ from flowfabric.deadlines import within
 from flowfabric.lazy_tasks import keep_tasks_lazy
 from flowfabric.signals import shield_forks
 from flowfabric.telemetry import log
+from flowfabric.virtual_time import is_virtual
 from flowfabric.worker.heartbeat import BLOCKED_WARNING_S, LeaseKeeper, StoresFactory, lease_ttl_ms
+from flowfabric.worker.threads import refuse_green_threads
 
 _LOG: Final = log.get_logger("flowfabric.worker")
 
@@ -84,10 +87,12 @@ class Instance:
         )
 
     def check_process(self) -> None:
-        """Refuse to go on in a process that was forked from the one that made it.
+        """Refuse a process without real threads, and a fork of the one that made this instance.
 
-        They would be one instance to the store, and a run that one of them claims would run in each.
+        Both would be one instance to the store, and a run that one of them claims would run in each.
         """
+        if not is_virtual(asyncio.get_running_loop()):
+            refuse_green_threads()
         if self._made_in != os.getpid():
             raise Misuse(
                 "this worker was made before the process forked: make one in each process, after the fork"

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import sys
 import time
 from pathlib import Path
 from typing import Final
@@ -24,7 +23,7 @@ from flowfabric.contract.worker import WorkerMarkDead
 from flowfabric.deadlines import within
 from flowfabric.signals import install_signals
 from flowfabric.telemetry import log
-from flowfabric.worker.child_process import say_exit
+from flowfabric.worker.child_process import python_command, say_exit
 from flowfabric.worker.entry import DONE, MISUSE, REFUSED, URL_VARIABLE, WorkerSettings, open_stores
 from flowfabric.worker.identity import instance_ending, mint_mark
 from flowfabric.worker.loading import watched_files
@@ -148,7 +147,7 @@ class _Supervisor:
         if has_credentials(self._settings.url):
             environment[URL_VARIABLE] = self._settings.url
         child = await asyncio.create_subprocess_exec(
-            sys.executable,
+            *python_command(),
             "-m",
             "flowfabric.worker",
             *arguments_of(self._settings, number),

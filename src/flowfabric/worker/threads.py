@@ -17,6 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, Generic, NamedTuple, NoReturn, TypeVar
 
+from flowfabric.contract.errors import Misuse
 from flowfabric.deadlines import drop_error
 from flowfabric.telemetry import log
 from flowfabric.virtual_time import note_work
@@ -133,6 +134,18 @@ def warn_if_threads_inherit() -> None:
             hint="in a thread of a pool, current_context() and print can belong to another run: "
             "set PYTHON_THREAD_INHERIT_CONTEXT=0",
         )
+
+
+def refuse_green_threads() -> None:
+    """Refuse a process in which no thread could renew leases, and warn of patches that can stop threads."""
+    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    remedy = "patch only in the web server's own module, and import nothing that patches, such as grequests"
+    if (gevent and gevent.is_module_patched("threading")) or (
+        eventlet and eventlet.is_monkey_patched("thread")
+    ):
+        raise Misuse(f"a worker needs real threads, and gevent or eventlet has replaced them: {remedy}")
+    if gevent and gevent.is_module_patched("queue"):
+        _LOG.warning("patched_by_gevent", hint=f"this worker can hang: {remedy}")
 
 
 def _deliver(done: asyncio.Future[Outcome], outcome: Outcome) -> None:
