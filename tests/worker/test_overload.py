@@ -13,6 +13,7 @@ from flowfabric.contract import limits
 from flowfabric.contract.budget import BudgetCreate
 from flowfabric.contract.errors import OutcomeUnknown, Refused
 from flowfabric.contract.execution import ExecutionCreate, ExecutionCreateMany, ExecutionList
+from flowfabric.contract.flow import FlowCancel
 from flowfabric.contract.lease import LeaseClaim
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.states import PublicState
@@ -128,3 +129,23 @@ async def test_a_repeated_report_counts_once_among_many(ff, error) -> None:
     count = 2 * limits.REPORTS_REMEMBERED + 5
     await (await ff.submit(spend, count=count)).result()
     assert [each.used for each in await ff.client.budgets.list()] == [{"tokens": count}]
+
+
+@app.task
+async def late_caller(ctx: Context) -> None:
+    await asyncio.sleep(1)  # sleeps: by virtual time
+    await ctx.call(talk)
+
+
+async def test_a_member_that_may_not_call_gives_its_lease_back(ff, error) -> None:
+    call = ff.backend.flow.call
+
+    async def cancel_first(command):
+        await ff.backend.flow.cancel(FlowCancel(flow_id=run.id, cancellation_policy="cancel_pending"))
+        return await call(command)
+
+    ff.backend.flow.call = cancel_first
+    fail(ff.backend.lease, "release", error, 2)
+    run = await ff.client.submit(app.workflow("late").add(late_caller))
+    await ff.advance(seconds=3)
+    assert [each.public_state async for each in ff.client.list(task="late_caller")] == ["cancelled"]
