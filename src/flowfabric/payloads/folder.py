@@ -53,8 +53,22 @@ class Folder:
             raise FileNotFoundError(2, "there is no such folder: make it, or mount it")
         with suppress(FileExistsError):
             unfinished.parent.mkdir()
+            self._share(unfinished.parent)
             sync_path(self._root)
         return unfinished.open("wb")
+
+    def _share(self, folder: Path) -> None:
+        """Let every user that writes to the place write to a run's folder: its submitter and its worker may differ."""
+        place = self._root.stat()
+        with suppress(
+            OSError
+        ):  # some file systems have no owners, and only a group's members can give it a folder
+            os.chown(folder, place.st_uid if os.geteuid() == 0 else -1, place.st_gid)
+        own = folder.stat()
+        writers = place.st_mode & (0o022 if own.st_gid == place.st_gid else 0o002)
+        if writers:
+            with suppress(OSError):
+                folder.chmod(own.st_mode | writers)
 
     def _finish(self, file: IO[bytes], unfinished: Path, path: Path) -> None:
         file.flush()
