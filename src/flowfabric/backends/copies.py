@@ -6,8 +6,12 @@ import contextlib
 import os
 import secrets
 from pathlib import Path
+from typing import Final
 
 from flowfabric.contract.errors import Misuse
+
+SUFFIXES: Final = ("", "-journal", "-wal", "-shm")
+"""Of a file and the ones that SQLite keeps beside it."""
 
 
 def partial_name(destination: Path) -> Path:
@@ -19,7 +23,7 @@ def partial_name(destination: Path) -> Path:
 
 def remove(partial: Path) -> None:
     """Remove what is left of a copy, with what SQLite keeps beside it."""
-    for suffix in ("", "-journal", "-wal", "-shm"):
+    for suffix in SUFFIXES:
         with contextlib.suppress(OSError):
             partial.with_name(partial.name + suffix).unlink(missing_ok=True)
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from flowfabric.backends.sqlite import restoring
 from flowfabric.contract.errors import Misuse, Unavailable
 from flowfabric.contract.execution import ExecutionList
 from tests.backends.sqlite.store import claim, complete, create, create_many, opened
@@ -90,3 +91,12 @@ async def test_a_folder_that_is_not_there_is_unavailable(tmp_path: Path) -> None
             await store.maintenance.backup(tmp_path / "missing" / "copy.db")
         await create(store)
         assert len((await store.execution.list(ExecutionList())).executions) == 1
+
+
+@pytest.mark.parametrize("ending", ["wal", "shm", "journal"])
+async def test_a_restore_refuses_the_remains_of_another_file(tmp_path: Path, ending: str) -> None:
+    async with opened(None) as store:
+        await store.maintenance.backup(tmp_path / "copy.db")
+    (tmp_path / f"a.db-{ending}").touch()
+    with pytest.raises(Misuse, match=f"{ending} exists"):
+        restoring.restore(f"sqlite:///{tmp_path}/a.db", tmp_path / "copy.db")

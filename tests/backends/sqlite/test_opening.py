@@ -6,8 +6,11 @@ import asyncio
 import gzip
 import json
 import re
+import signal
 import sqlite3
+import sys
 from contextlib import closing
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -162,6 +165,33 @@ async def test_several_processes_bring_an_older_store_up_to_date(tmp_path: Path)
     assert all([await claim(store) for store in stores])
     for store in stores:
         await store.close()
+
+
+UPGRADE_WITHIN = """
+import resource, signal, sys, flowfabric
+from flowfabric.backends.sqlite import opening
+sys.dont_write_bytecode = True
+signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+resource.setrlimit(resource.RLIMIT_FSIZE, (int(sys.argv[2]),) * 2)
+opening.open_writer(opening.parse_url(sys.argv[1]), None, 0)
+"""
+
+
+async def test_an_upgrade_goes_on_after_a_crash_in_each_step(tmp_path: Path) -> None:
+    """The process dies in a commit, at its first write past a size. Each try allows a larger file."""
+    path, formats = older(tmp_path), set()
+    for size in count(path.stat().st_size, 16_384):
+        upgrading = await asyncio.create_subprocess_exec(
+            sys.executable, "-c", UPGRADE_WITHIN, url_of(path), str(size)
+        )
+        if await upgrading.wait() != -signal.SIGXFSZ:
+            break
+        assert Path(f"{path}-journal").exists()
+        formats.add(opening.look_at_older(opening.parse_url(url_of(path))).format)
+    assert formats == {2, 3, 4}
+    async with opened(path) as store:
+        assert (await store.maintenance.fsck()).findings == ()
 
 
 async def test_a_migration_that_changed_is_refused(tmp_path: Path) -> None:

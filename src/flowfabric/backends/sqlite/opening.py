@@ -12,7 +12,7 @@ import os
 import sqlite3
 import threading
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -183,7 +183,7 @@ def _log_bytes(path: Path) -> int:
 
 
 def _inspect(path: Path) -> bool:
-    """Look at a file's header by hand; return whether the file is empty or missing. Nothing is written."""
+    """Look at a file's header by hand; return whether the file is empty or missing."""
     try:
         if path.is_dir():
             raise Misuse(f"{path} is a folder; name a file in it")
@@ -211,9 +211,18 @@ def _inspect(path: Path) -> bool:
         )
     if version > len(MIGRATIONS):
         raise migrations.newer(version, len(MIGRATIONS))
-    if not _log_bytes(path):
+    if Path(f"{os.path.realpath(path)}-journal").exists():
+        _roll_back(path)
+    elif not _log_bytes(path):
         _refuse_damage(path, header, size)
     return False
+
+
+def _roll_back(path: Path) -> None:
+    """Undo the half of a migration that a crash has left. SQLite does it at the first read that may write."""
+    # A live migration keeps the file locked, and opening the store reports any other trouble.
+    with suppress(sqlite3.Error), closing(sqlite3.connect(path, timeout=0)) as connection:
+        connection.execute(_SQL["read_version"])
 
 
 def _is_begun(header: bytes) -> bool:

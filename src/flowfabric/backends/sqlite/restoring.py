@@ -43,7 +43,7 @@ def restore(url: str, source: Path, *, progress: Callable[[int, int], None] | No
 def _copy(
     source: Path, path: Path, progress: Callable[[int, int], None] | None, *, is_restored: bool
 ) -> None:
-    left = [name for suffix in ("", "-wal", "-shm") if (name := path.with_name(path.name + suffix)).exists()]
+    left = [name for suffix in copies.SUFFIXES if (name := path.with_name(path.name + suffix)).exists()]
     if left:
         # A log that is left from another file would be played back into the restored one.
         raise Misuse(
