@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+from unittest.mock import patch
 
 import pytest
 
@@ -71,6 +72,14 @@ async def test_another_process_does_not_write_at_the_same_time(tmp_path, way: st
 
     async with opened(path := tmp_path / "a.db") as store:
         assert "another process has been writing" in await getattr(store.writer, way)(read_files_meanwhile)
+
+
+@pytest.mark.parametrize("missing", ["fcntl.fcntl", "fcntl.flock"])
+async def test_a_store_works_without_these_locks(tmp_path, missing: str) -> None:
+    with patch(missing, side_effect=OSError):
+        async with opened(path := tmp_path / "a.db") as store:
+            run = await create(store)
+    await check_stored(path, [run])
 
 
 async def test_a_forked_child_does_not_keep_the_turn(tmp_path) -> None:

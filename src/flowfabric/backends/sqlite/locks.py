@@ -17,6 +17,7 @@ import sqlite3
 import struct
 import sys
 import threading
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 from weakref import WeakSet
@@ -55,7 +56,11 @@ class OpenFile:
                 for ending in (*_PINNED_BYTES, "-wal"):
                     self._opened.append(os.open(self._path + ending, os.O_RDONLY))
                     self._pinned[ending] = self._opened[-1]
-                if not self._set_pins(fcntl.F_RDLCK):
+                try:
+                    self.refuse_deleted()
+                    fcntl.flock(self._pinned["-wal"], fcntl.LOCK_UN)
+                    self._set_pins(fcntl.F_RDLCK)
+                except (OSError, Unavailable):  # this file system has no such locks, or counts no links
                     self._pinned = {}
             self._writers += 1
 
@@ -64,17 +69,14 @@ class OpenFile:
         with self._pinning:
             self._writers -= 1
             if self._pinned and not self._writers:
-                self._set_pins(fcntl.F_UNLCK)
+                with suppress(OSError):
+                    self._set_pins(fcntl.F_UNLCK)
                 self._pinned = {}
 
-    def _set_pins(self, kind: int) -> bool:
-        try:
-            for ending, (start, length) in _PINNED_BYTES.items():
-                lock = struct.pack("hhqqi0q", kind, os.SEEK_SET, start, length, 0)
-                fcntl.fcntl(self._pinned[ending], _F_OFD_SETLK, lock)
-        except OSError:  # some sandboxes lack such locks
-            return False
-        return True
+    def _set_pins(self, kind: int) -> None:
+        for ending, (start, length) in _PINNED_BYTES.items():
+            lock = struct.pack("hhqqi0q", kind, os.SEEK_SET, start, length, 0)
+            fcntl.fcntl(self._pinned[ending], _F_OFD_SETLK, lock)
 
     def take_turn(self, writer: object) -> None:
         """Keep other writers out until `end_turn`. Raises SQLite's own error for a busy file, without waiting."""
