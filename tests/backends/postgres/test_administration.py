@@ -7,6 +7,7 @@ import pytest
 
 import flowfabric
 from flowfabric.contract.change import ChangeRead
+from flowfabric.contract.errors import Unavailable
 from tests.backends.postgres.test_changes import lines
 from tests.backends.postgres.work import opened
 from tests.backends.working import claim, create
@@ -135,3 +136,14 @@ async def test_a_probe_waits_for_every_table_of_runs(node, pair):
             "WHERE c.relnamespace = 'ff'::regnamespace AND c.relkind = 'r' AND NOT EXISTS ("
             "SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND relation = c.oid AND mode = 'RowExclusiveLock')"
         )
+
+
+async def test_a_schema_that_is_gone_is_an_outage():
+    with session.own_database() as url:
+        async with opened(url) as (store,), lines(url) as (line, _):
+            await create(store)
+            await line.execute("ALTER SCHEMA ff RENAME TO aside")
+            with pytest.raises(Unavailable, match="renamed or dropped"):
+                await create(store)
+            await line.execute("ALTER SCHEMA aside RENAME TO ff")
+            assert len(await claim(store, max_tasks=10)) == 1

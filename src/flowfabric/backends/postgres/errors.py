@@ -177,6 +177,10 @@ def _of_state(state: str, reason: str) -> Trouble:
         refusal = InvalidInput(f"the store cannot keep this value: {reason}")
     elif state in _STALE:
         refusal = Unavailable(f"{OTHER_FUNCTIONS} ({reason}): restart with that version")
+    elif state == "3F000":
+        refusal = Unavailable(
+            f"the store was renamed or dropped ({reason}): put it back, or restart with its new URL"
+        )
     elif state in _PREPARED:
         refusal = Unavailable(
             f"prepared statements get lost on the way ({reason}): behind a proxy that pools transactions, add "
