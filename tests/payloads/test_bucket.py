@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import random
+import subprocess
+import sys
 from datetime import timedelta
 
 import pytest
@@ -45,3 +47,27 @@ async def test_a_download_goes_on_while_it_makes_progress(place, monkeypatch):
     assert await read(cut_after=300_000) == DATA
     with pytest.raises(Unavailable):
         await read(cut_after=10_000)
+
+
+FORKING = """
+import os, signal, sys, flowfabric
+def submit(size):
+    with flowfabric.connect_sync("sqlite:///:memory:") as ff:
+        return len(ff.submit("a", text="x" * size).input()["text"])
+for size in (1, 200_000):
+    submit(size)
+    if os.fork() == 0:
+        signal.alarm(30)
+        try:
+            print(submit(200_000), flush=True)
+        except flowfabric.Misuse as error:
+            print(error, flush=True)
+        os._exit(0)
+    os.wait()
+"""
+
+
+def test_a_fork_after_a_request_is_refused(s3, monkeypatch):
+    monkeypatch.setenv("FLOWFABRIC_PAYLOADS", at_s3(s3, monkeypatch))
+    before, after = subprocess.check_output([sys.executable, "-c", FORKING], text=True).splitlines()
+    assert before == "200000" and "before the process forked" in after

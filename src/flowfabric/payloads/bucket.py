@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import AsyncIterable, AsyncIterator
 from datetime import timedelta
+from functools import cache
 from typing import Any, Final
 
 from flowfabric.contract.errors import FlowFabricError, Misuse, Unavailable
@@ -14,6 +16,7 @@ UPLOADS: Final = 4
 """Pieces on their way at once."""
 PARTS_MAX: Final = 9_000
 """Of one upload: S3 takes 10,000."""
+_first_process: Final = cache(os.getpid)
 
 
 class Bucket:
@@ -34,7 +37,7 @@ class Bucket:
                 "large payloads in a bucket need a library: pip install 'flowfabric[buckets]'"
             ) from error
         self._url: str = url
-        self._library: Any = obstore
+        self._obstore: Any = obstore
         self._error: type[Exception] = BaseError
         try:
             self._store: Any = from_url(
@@ -47,6 +50,16 @@ class Bucket:
 
     def __str__(self) -> str:
         return self._url
+
+    @property
+    def _library(self) -> Any:
+        """The library starts its threads at the first request, and a forked process would wait for them for ever."""
+        if _first_process() != os.getpid():
+            raise Misuse(
+                "a bucket was used before the process forked, and its library cannot go on here: start each process "
+                'afresh (multiprocessing with "spawn", uWSGI with --lazy-apps, Gunicorn without --preload)'
+            )
+        return self._obstore
 
     async def write(self, path: str, pieces: AsyncIterable[bytes | memoryview], size: int) -> None:
         """Keep bytes: an object is there as a whole or not at all."""
