@@ -157,8 +157,9 @@ def _meetings(events: list[Event]) -> list[Event]:
     for deploy in [each for each in events if each.get("fault") == "deploy"][:1]:
         call = {"do": "call", "name": "call", "how": "call", "catch": 0, "unnamed": 1, "kinds": [*RENAMED]}
         call["plans"] = [[{"do": "sleep", "name": "sleep", "seconds": 8}]]
-        plan = [{"do": "gather", "name": "gather", "items": [call, failing]}]
-        found.append(run | {"kind": "retried", "plan": plan, "t": max(0, deploy["t"] - 1)})
+        for seconds in (1, 2, 3):  # one of the retries has to meet the new code
+            plan = [{"do": "gather", "name": "gather", "items": [call, failing | {"seconds": seconds}]}]
+            found.append(run | {"kind": "retried", "plan": plan, "t": max(0, deploy["t"] - 1)})
     return [each | {"id": f"a{number}"} for number, each in enumerate(found)]
 
 
