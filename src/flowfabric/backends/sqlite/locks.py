@@ -20,7 +20,6 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
-from weakref import WeakSet
 
 from flowfabric.contract.errors import Unavailable
 
@@ -47,7 +46,6 @@ class OpenFile:
         self._pinning = threading.Lock()
         self._turn = threading.Lock()
         self._turn_of: object = None
-        _ALL.add(self)
 
     def pin(self) -> None:
         """Count a writer whose connection is open and in WAL mode."""
@@ -109,15 +107,3 @@ class OpenFile:
         self._pinned = {}
         while self._opened:
             os.close(self._opened.pop())
-
-
-_ALL: Final[WeakSet[OpenFile]] = WeakSet()
-
-
-def _close_in_child() -> None:
-    """A forked child would keep the turn of a parent that is killed."""
-    for each in tuple(_ALL):
-        each.close()
-
-
-os.register_at_fork(after_in_child=_close_in_child)

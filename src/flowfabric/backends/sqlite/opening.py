@@ -111,7 +111,7 @@ def hold(target: Target) -> OpenFile | None:
                 _create(path)
             key = identity(path)
         assert key is not None, "the file was just created or looked at"
-        file = _open_here.setdefault(key, OpenFile(path, key))
+        file = _open_here[key] = _open_here.get(key) or OpenFile(path, key)
         if file.pid != os.getpid():  # SQLite would take the parent's locks for its own
             raise Misuse(
                 f"{path} was open when this process forked, and SQLite cannot keep the two apart: close it before the "
@@ -130,6 +130,15 @@ def release(file: OpenFile | None) -> None:
         file.holders -= 1
         if not file.holders:
             _open_here.pop(file.key).close()
+
+
+def _close_in_child() -> None:
+    """A forked child would keep the turn of a parent that is killed."""
+    for file in _open_here.values():
+        file.close()
+
+
+os.register_at_fork(after_in_child=_close_in_child)
 
 
 def identity(path: Path) -> tuple[int, int] | None:
