@@ -14,6 +14,7 @@ import hmac
 import os
 import re
 import struct
+from contextlib import suppress
 from datetime import datetime
 from functools import lru_cache
 from pathlib import Path
@@ -171,9 +172,15 @@ def keep_secret(folder: Path | None) -> None:
     made = token_urlsafe(SECRET_BYTES_MIN)
     if folder is not None:
         path = folder / SECRET_FILE
-        if not (path.exists() and path.stat().st_size):  # a full disk leaves an empty file
-            path.touch(mode=0o600)
-            path.write_text(made, encoding="ascii")
+        if path.exists() and not path.stat().st_size:  # a full disk leaves an empty file
+            path.unlink()
+        with (
+            suppress(FileExistsError),
+            os.fdopen(
+                os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="ascii"
+            ) as file,
+        ):
+            file.write(made)
         made = path.read_text(encoding="ascii").strip()
     os.environ[VARIABLE] = made
 
