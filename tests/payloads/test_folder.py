@@ -9,7 +9,7 @@ import pytest
 from flowfabric.payloads.folder import Folder
 
 
-@pytest.mark.parametrize("mode", [0o755, 0o775, 0o2775, 0o777], ids=oct)
+@pytest.mark.parametrize("mode", [0o755, 0o775, 0o2775, 0o777, 0o1777], ids=oct)
 async def test_the_folder_of_a_run_has_the_writers_of_its_place(tmp_path, mode: int) -> None:
     async def pieces():
         yield b"a"
@@ -23,4 +23,4 @@ async def test_the_folder_of_a_run_has_the_writers_of_its_place(tmp_path, mode: 
     finally:
         os.umask(former)
     place, run = tmp_path.stat(), (tmp_path / "run").stat()
-    assert (run.st_uid, run.st_gid, run.st_mode & 0o777) == (place.st_uid, place.st_gid, mode & 0o777)
+    assert (run.st_uid, run.st_gid, run.st_mode & 0o1777) == (place.st_uid, place.st_gid, mode & 0o1777)

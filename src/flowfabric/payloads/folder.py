@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
+import stat
 from collections.abc import AsyncIterable, AsyncIterator, Callable
 from contextlib import suppress
 from pathlib import Path
@@ -60,15 +61,18 @@ class Folder:
     def _share(self, folder: Path) -> None:
         """Let every user that writes to the place write to a run's folder: its submitter and its worker may differ."""
         place = self._root.stat()
-        with suppress(
-            OSError
-        ):  # some file systems have no owners, and only a group's members can give it a folder
-            os.chown(folder, place.st_uid if os.geteuid() == 0 else -1, place.st_gid)
-        own = folder.stat()
-        writers = place.st_mode & (0o022 if own.st_gid == place.st_gid else 0o002)
-        if writers:
+        # One of these users may have put a link in its place.
+        descriptor = os.open(folder, os.O_DIRECTORY | os.O_NOFOLLOW)
+        try:
+            # Some file systems have no owners, and only a group's members can give it a folder.
             with suppress(OSError):
-                folder.chmod(own.st_mode | writers)
+                os.fchown(descriptor, place.st_uid if os.geteuid() == 0 else -1, place.st_gid)
+            own = os.fstat(descriptor)
+            if writers := place.st_mode & (0o022 if own.st_gid == place.st_gid else 0o002):
+                with suppress(OSError):
+                    os.fchmod(descriptor, own.st_mode | writers | place.st_mode & stat.S_ISVTX)
+        finally:
+            os.close(descriptor)
 
     def _finish(self, file: IO[bytes], unfinished: Path, path: Path) -> None:
         file.flush()
