@@ -89,6 +89,14 @@ def test_how_runs_end_has_codes_of_its_own(name: str) -> None:
     assert (type(error), error.message, error.details["execution_id"]) == (kind, "why", "x")
 
 
+class Declined(flowfabric.PermanentError):
+    __slots__ = ("card",)
+
+    def __init__(self, card: str) -> None:
+        super().__init__(card)
+        self.card = card
+
+
 def test_errors_of_tasks_survive_pickling() -> None:
     """Else a process pool that gets one breaks or hangs."""
     import pickle
@@ -100,3 +108,4 @@ def test_errors_of_tasks_survive_pickling() -> None:
     ):
         copy = pickle.loads(pickle.dumps(error))
         assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
+    assert pickle.loads(pickle.dumps(Declined("4242"))).card == "4242"

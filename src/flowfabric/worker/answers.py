@@ -19,7 +19,7 @@ from flowfabric.contract.states import FailureClass
 from flowfabric.contract.step import StepInfo
 from flowfabric.payloads.files import describe_files, has_files, with_files
 from flowfabric.worker.attempt import CURRENT
-from flowfabric.worker.errors import HandlerError, PermanentError
+from flowfabric.worker.errors import HandlerError, PermanentError, reduce_without_init
 from flowfabric.worker.task_output import TaskLog
 
 
@@ -28,6 +28,7 @@ class SignalTimeout(HandlerError, TimeoutError):
 
     failure_class = FailureClass.PERMANENT
     category = "signal_timeout"
+    __reduce__ = reduce_without_init
 
     def __init__(self, name: str) -> None:
         super().__init__(f"nobody answered {name!r} in time")

@@ -52,9 +52,10 @@ class HandlerError(Exception):
         if category is not None:
             self.category = category
 
-    def __reduce__(self) -> tuple[object, ...]:
-        """Leave `__init__` out of a copy: subclasses take other arguments than they keep."""
-        return _make_empty, (type(self),), {**vars(self), "args": self.args}
+
+def reduce_without_init(self: HandlerError) -> tuple[object, ...]:
+    """`__reduce__` for an error that takes other arguments than it keeps."""
+    return _make_empty, (type(self),), {**vars(self), "args": self.args}
 
 
 def _make_empty(kind: type[HandlerError]) -> HandlerError:

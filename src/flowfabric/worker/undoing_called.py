@@ -28,7 +28,7 @@ from flowfabric.contract.states import TERMINAL_STATES, PublicState
 from flowfabric.contract.step import UNDOER
 from flowfabric.worker import calls
 from flowfabric.worker.attempt import Attempt
-from flowfabric.worker.errors import HandlerError, PermanentError
+from flowfabric.worker.errors import HandlerError, PermanentError, reduce_without_init
 from flowfabric.worker.flow_members import RawTask
 from flowfabric.worker.members import read_members, tasks_in
 from flowfabric.worker.steps import steps_of
@@ -46,6 +46,7 @@ class NotUndone(PermanentError):
     """Lists each failure of an undoing once, also from the tasks below."""
 
     tells_causes = True
+    __reduce__ = reduce_without_init
 
     def __init__(self, failures: Sequence[HandlerError]) -> None:
         causes = (str(each).removeprefix("not undone: ") for each in failures)
