@@ -14,7 +14,7 @@ import psycopg
 import pytest
 
 from flowfabric.backends import connect
-from flowfabric.backends.clock import ManualClock
+from flowfabric.backends.clock import ManualClock, SystemClock
 from flowfabric.contract import limits
 from flowfabric.contract.backend import Backend, DueBatch
 from flowfabric.contract.errors import OutcomeUnknown, ResourceExhausted, Unavailable
@@ -23,6 +23,7 @@ from flowfabric.engine.outages import Outages
 from flowfabric.engine.timers import FailureTracker, serve_due
 from tests.conformance.world import START_MS, TTL_MS, World
 from tests.postgres import session as postgres
+from tests.worker.rig import opened, until
 
 
 class Wall:
@@ -175,4 +176,44 @@ async def test_a_failed_probe_is_an_outage_for_the_leases_behind_it(world: World
     for _ in range(2):
         await serve_due(world.backend, tracker, found, limit=9)
     for lease in leases:
+        await world.execution.complete(lease)
+
+
+@pytest.mark.parametrize(
+    ("first_s", "second_s", "has_own_clock", "is_outage"),
+    [
+        pytest.param((0, 0), (1, 1), True, True, id="a jump"),
+        pytest.param((0, 0), (1, 1), False, False, id="a test's clock"),
+        pytest.param((0, 0), (57, 57), True, False, id="a small step"),
+        pytest.param((0, 0), (90, 90), True, False, id="a jump back"),
+        pytest.param((0, 59), (60, 60), True, False, id="a late reply"),
+        pytest.param((0, 0), (1, 60), True, False, id="a late request"),
+    ],
+)
+def test_a_jump_of_the_stores_clock_is_an_outage(first_s, second_s, has_own_clock, is_outage) -> None:
+    found = Outages(is_under_way=False, has_own_clock=has_own_clock)
+    found.note_batch(look(0), *first_s)
+    found.note_batch(look(60_000), *second_s)
+    assert found.ended_at_ms == (60_000 if is_outage else None)
+
+
+async def test_leases_outlast_a_jump_of_the_stores_clock(monkeypatch) -> None:
+    """The engine's own clocks go on as ever, as with a store on another machine."""
+    clock = ManualClock(start_ms=START_MS)
+    monkeypatch.setattr(SystemClock, "now_ms", lambda _: clock.now_ms())
+    monkeypatch.setattr(limits, "TIMER_SLEEP_MAX_MS", 10)
+    async with opened() as (rig, backend):
+        world = World(backend, clock)
+        lease = await world.leased()
+        monkeypatch.setattr(
+            backend.timers, "wait_change", waits := AsyncMock(wraps=backend.timers.wait_change)
+        )
+        await until(lambda: waits.called)
+        clock.advance(5 * TTL_MS)
+
+        async def is_prolonged() -> bool:
+            current = (await rig.describe(lease.execution_id)).current_lease
+            return current.expires_at_ms > clock.now_ms()
+
+        await until(is_prolonged)
         await world.execution.complete(lease)

@@ -150,18 +150,23 @@ def check_stopping(outcome: Outcome, history: History) -> None:
 
 
 def check_former_holders(outcome: Outcome, history: History) -> None:
-    """No step begins after a whole lease without a renewal: another worker may have the run."""
+    """No task or step begins after a whole lease without a renewal: another worker may have the run."""
     held_at = defaultdict(list)
-    for note in history.notes["start"]:
-        held_at[note.run, note.epoch].append(note.t)
+    for call in history.called("lease.claim"):
+        for lease in call.reply.leases if call.is_ok else ():
+            held_at[lease.execution_id, lease.lease_epoch].append(call.ended)
     for call in history.called("lease.renew"):
         if call.is_ok:
             held_at[call.command.execution_id, call.command.fence.lease_epoch].append(call.began)
-    for note in history.notes["begin"]:
-        is_held = any(0 <= note.t - at < LEASE_TTL_S + 0.1 for at in held_at[note.run, note.epoch])
-        # A worker may freeze between its look at the clock and the step.
-        if not is_held and not history.had("freeze_worker", since=note.t - 0.1):
-            history.violate("a step begins under a lease that may have run out", note, note.run)
+    for event, name in (("start", "task"), ("begin", "step")):
+        for note in history.notes[event]:
+            is_held = any(0 <= note.t - at < LEASE_TTL_S + 0.1 for at in held_at[note.run, note.epoch])
+            # A worker may freeze after its look at the clock. Only an async task starts in the same callback.
+            may_freeze = event == "begin" or note.is_plain
+            if event == "start" and note.is_past:
+                held_at[note.run, note.epoch].append(note.t)
+            elif not is_held and not (may_freeze and history.had("freeze_worker", since=note.t - 0.1)):
+                history.violate(f"a {name} begins under a lease that may have run out", note, note.run)
 
 
 def check_claims(outcome: Outcome, history: History) -> None:

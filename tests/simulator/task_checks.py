@@ -37,7 +37,7 @@ UNPINNING_FAULTS = (
 """A live worker may seem dead, or a server may stop or fail between a lease and taking it back."""
 SILENCING_FAULTS = (
     *("kill_worker", "freeze_worker", "cut_worker", "freeze_server", "lossy_network", "slow_network"),
-    *("failover", *CLOCK_FAULTS),
+    *("failover", "wrong_server_clock"),
 )
 STEP_ERRORS = {
     "PermanentError",

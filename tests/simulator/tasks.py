@@ -168,6 +168,7 @@ class Interpreter(Cooperating):
         self.note(
             "start",
             is_past=ctx._run.is_past,
+            is_plain=Thread.current() is not None,
             is_resumed=ctx.is_resumed,
             attempt_id=ctx._run.lease.attempt_id,
             retry_count=ctx.retry_count,

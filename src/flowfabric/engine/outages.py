@@ -1,12 +1,14 @@
 """Noticing outages: times in which no holder of a lease could renew it, because nothing that serves it was there.
 
-The store was away, in part or as a whole, or refused or held up writes; this process stood still; or no server ran.
-Holders that lived through it get time to come back before others take over, counted from the store's first answer.
+The store was away, in part or as a whole, or refused or held up writes; its clock jumped forward; this process stood
+still; or no server ran. Holders that lived through it get time to come back before others take over, counted from the
+store's first answer.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from typing import Final
 
@@ -21,12 +23,17 @@ STOOD_STILL_MS: Final = 2_000
 """How late timers are noticed when this process stood still."""
 HELD_UP_MS: Final = 1_000
 """A write that takes longer shows an outage."""
+JUMP_MS: Final = 5_000
+"""A store's clock that gains more between two looks has jumped. Drifting machines make smaller steps all the time."""
 
 
 class Outages:
     """Knows when the latest outage ended, on the store's clock, as long as that matters."""
 
-    def __init__(self, *, is_under_way: bool) -> None:
+    def __init__(self, *, is_under_way: bool, has_own_clock: bool = False) -> None:
+        self._has_own_clock = has_own_clock
+        self._lead_ms = math.inf
+        """The most by which the store's clock was ahead of this process's monotonic one, at the latest look."""
         self._is_under_way = is_under_way
         self._looked_at_s = 0.0
         self._looked_at_ms = 0
@@ -39,9 +46,11 @@ class Outages:
         """Note that the store does not do what it is asked."""
         self._is_under_way = True
 
-    def note_batch(self, batch: DueBatch) -> None:
-        """Note what was seen at a look at the timers."""
-        if self._is_under_way or self._stood_still(batch):
+    def note_batch(self, batch: DueBatch, began_s: float = 0.0, ended_s: float = 0.0) -> None:
+        """Note a look at the timers, with its start and end by a monotonic clock."""
+        has_jumped = self._has_own_clock and batch.now_ms - ended_s * 1_000 - self._lead_ms > JUMP_MS
+        self._lead_ms = batch.now_ms - began_s * 1_000
+        if self._is_under_way or has_jumped or self._stood_still(batch):
             self.ended_at_ms = batch.now_ms
             if batch.due:
                 _LOG.info("holders_may_come_back", for_s=limits.COMING_BACK_MS / 1_000)

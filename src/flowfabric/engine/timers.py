@@ -213,7 +213,7 @@ async def serve_due(
     except (Unavailable, ResourceExhausted):
         outages.begin()
         raise
-    outages.note_batch(batch)
+    outages.note_batch(batch, started, perf_counter())
     metrics.timers_looked()
     tracker.start_round()
     todo = [due for due in batch.due if tracker.key(due) not in serving]

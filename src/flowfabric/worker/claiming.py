@@ -24,7 +24,7 @@ from flowfabric.contract.lease import NO_KIND, Lease, LeaseClaim
 from flowfabric.contract.transient import TRANSIENT
 from flowfabric.deadlines import take_cancellation, within
 from flowfabric.telemetry import log
-from flowfabric.virtual_time import loop_time
+from flowfabric.worker.instants import Instant, read_instant
 from flowfabric.worker.leases import pause_s
 
 _LOG: Final = log.get_logger("flowfabric.worker")
@@ -40,9 +40,8 @@ class ClaimResult(msgspec.Struct, frozen=True):
     """The leases of one claim."""
 
     leases: tuple[Lease, ...]
-    obtained_at: float
-    """The loop's time at the reply or, when the claim was repeated, before it was first sent: the leases may be
-    that old then."""
+    asked_at: Instant
+    """When the claim was first sent: the leases may be that old."""
     was_cancelled: bool = False
 
 
@@ -62,13 +61,12 @@ async def claim_until_answered(stores: Stores, command: LeaseClaim) -> ClaimResu
 
     When cancelled it finds out its granted leases and returns them, instead of raising.
     """
-    asked_at = loop_time()
+    asked_at = read_instant()
     failures = 0
     try:
         while True:
             try:
-                leases = (await stores.lease.claim(command)).leases
-                return ClaimResult(leases, asked_at if failures else loop_time())
+                return ClaimResult((await stores.lease.claim(command)).leases, asked_at)
             except FlowFabricError as error:
                 pause = pause_s(failures, PAUSE_MAX_S)
                 if not isinstance(error, TRANSIENT):

@@ -40,6 +40,7 @@ from flowfabric.deadlines import within
 from flowfabric.payloads.settings import without_codec
 from flowfabric.telemetry import log, metrics
 from flowfabric.virtual_time import clock_of, is_virtual
+from flowfabric.worker.instants import LONG_AGO, read_instant
 from flowfabric.worker.leases import (
     NOT_KEPT,
     RENEWAL_PART,
@@ -126,7 +127,8 @@ class LeaseKeeper:
         self._early_losses: deque[ExecutionId] = deque(maxlen=EARLY_LOSSES_MAX)
         """Runs that were not held when their loss was heard: that may overtake the answer to a claim."""
         self._calls: set[asyncio.Task[None]] = set()
-        self._beat_at = self._now()
+        self._beat_at = read_instant(self._now)
+        self._has_beat_failed = False
         self._heart_beating = False
         self.announced = 0
         """Changes of the registration."""
@@ -193,7 +195,7 @@ class LeaseKeeper:
         """Renew now what lasts as long as a lease may, and the registration: the store's clock is being moved."""
         if self._ttl_s * 1_000 >= limits.LEASE_TTL_MAX_MS:
             for held in tuple(self._held.values()):
-                held.asked_at = self._now()
+                held.asked_at = read_instant(self._now)
                 await self._renew(self._shared, held)
         if self._registration is not None:
             await self._send_heartbeat(self._shared, self._registration)
@@ -282,8 +284,8 @@ class LeaseKeeper:
         return None
 
     def _tick(self, stores: Stores) -> None:
-        now = self._now()
-        self._watch(now)
+        now = read_instant(self._now)
+        self._watch(now.at_s)
         # A renewal is due early enough that, with the time between ticks, a third of the life is never exceeded.
         for held in tuple(self._held.values()):
             if held.lost_reason is not None or held.renewing:
@@ -291,7 +293,7 @@ class LeaseKeeper:
             due_after = held.ttl_s * (1 / RENEWAL_PART - 1 / TICKS_PER_LIFE)
             pause = due_after if held.failures == 0 else min(due_after, pause_s(held.failures))
             if now - held.renewed_at >= due_after and now - held.asked_at >= pause:
-                if now - self._progress_at > held.stall_limit_s:
+                if now.at_s - self._progress_at > held.stall_limit_s:
                     self._give_up(held)
                     continue
                 held.renewing = True
@@ -301,8 +303,9 @@ class LeaseKeeper:
         registration = self._registration
         if registration is None or self._heart_beating:
             return
-        has_news = self.acknowledged < announced and now >= self._news_at
-        if has_news or now - self._beat_at >= registration.liveness_ttl_ms / 3_000:
+        has_news = self.acknowledged < announced and now.at_s >= self._news_at
+        beat_after_s = registration.liveness_ttl_ms / (6_000 if self._has_beat_failed else 3_000)
+        if has_news or now - self._beat_at >= beat_after_s:
             self._heart_beating = True
             self._call(self._beat(stores, registration, announced))
 
@@ -344,7 +347,7 @@ class LeaseKeeper:
             return  # its holder let go of it while the renewal was under way
         held.lose(reason)
         if reason in TAKEN_FOR_DEAD:
-            self._beat_at = float("-inf")
+            self._beat_at = LONG_AGO
 
     def _give_up(self, held: HeldLease) -> None:
         _LOG.error(
@@ -369,14 +372,14 @@ class LeaseKeeper:
                     self._repeats -= 1
                 else:
                     await self._send_heartbeat(stores, registration)
-            self._beat_at = self._now()
+            self._has_beat_failed = False
         except Exception as error:  # the thread must outlive whatever a store raises
             _LOG.warning("heartbeat_failed", error=str(error) or "no answer in time")
             # Try again after a while, not at the next tick.
-            later_s = registration.liveness_ttl_ms / 6_000
-            self._beat_at = self._now() - later_s
-            self._news_at = self._now() + min(later_s, deadline_s / 2)
+            self._has_beat_failed = True
+            self._news_at = self._now() + min(registration.liveness_ttl_ms / 6_000, deadline_s / 2)
         finally:
+            self._beat_at = read_instant(self._now)
             self._heart_beating = False
 
     async def _send_heartbeat(self, stores: Stores, registration: WorkerRegister) -> None:

@@ -28,6 +28,7 @@ from flowfabric.contract.states import TerminalOutcome
 from flowfabric.contract.transient import TRANSIENT, is_lockout, is_unanswered
 from flowfabric.telemetry import log
 from flowfabric.virtual_time import clock_of
+from flowfabric.worker.instants import LONG_AGO, Instant, read_instant
 
 _LOG: Final = log.get_logger("flowfabric.worker")
 
@@ -52,6 +53,9 @@ UNHEALTHY_AFTER: Final = 3
 RENEWAL_PART: Final = 3
 """A lease is renewed at least once in each third of its life."""
 
+FRESH_SHARE: Final = 0.75
+"""A lease may be as old as its claim. Past this share of its life, it is renewed before its task starts."""
+
 STALL_TTLS: Final = 10
 """Without an attempt timeout, a lease is renewed for this many of its lives while the event loop makes no progress."""
 
@@ -75,15 +79,19 @@ OVER: Final = LOST_CODES | {EXECUTION_DEADLINE, *(outcome.value for outcome in T
 class HeldLease:
     """A lease this process holds."""
 
-    def __init__(self, lease: Lease, on_lost: Callable[[str], None], obtained_at: float) -> None:
-        """Start to hold a lease that was asked for at `obtained_at`; `on_lost` is called later in this event loop."""
+    def __init__(self, lease: Lease, on_lost: Callable[[str], None], asked_at: Instant) -> None:
+        """Start to hold a lease that was requested at `asked_at`; `on_lost` is called later in this event loop."""
         self._loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
         self.now: Callable[[], float] = clock_of(self._loop)
         self.lease: Lease = lease
         self.on_lost: Callable[[str], None] = on_lost
         self.ttl_s: float = lease.lease_ttl_ms / 1_000
-        self.renewed_at: float = obtained_at
-        self.asked_at: float = obtained_at
+        self.held_at: Instant = asked_at
+        """When the latest successful claim or renewal was sent. Its reply may have waited out a freeze."""
+        is_fresh = read_instant(self.now) - asked_at < FRESH_SHARE * self.ttl_s
+        self.renewed_at: Instant = asked_at if is_fresh else LONG_AGO
+        """The same, or long ago if a renewal has to come first."""
+        self.asked_at: Instant = self.renewed_at
         """When a renewal was last asked for."""
         self.store_offset_ms: float = lease.granted_at_ms - self.now() * 1_000
         """Add to the monotonic clock, in milliseconds, to get the store's clock."""
@@ -100,7 +108,8 @@ class HeldLease:
     @property
     def is_healthy(self) -> bool:
         """Say whether the lease is held and its renewals get through."""
-        return self.lost_reason is None and self.failures < UNHEALTHY_AFTER
+        is_in_time = read_instant(self.now) - self.held_at < self.ttl_s
+        return is_in_time and self.lost_reason is None and self.failures < UNHEALTHY_AFTER
 
     @property
     def is_over(self) -> bool:
@@ -110,14 +119,14 @@ class HeldLease:
     @property
     def is_in_doubt(self) -> bool:
         """Say whether another worker may have the run by now."""
-        return self.now() - self.renewed_at >= self.ttl_s
+        return read_instant(self.now) - self.renewed_at >= self.ttl_s
 
     async def confirm(self, stores: Stores) -> None:
         """Wait until the lease is renewed or lost, if it is in doubt. Else a former holder would repeat paid work."""
         async with self._confirming:
             try:
                 while self.is_in_doubt and self.lost_reason is None:
-                    asked_at = self.asked_at = self.now()
+                    asked_at = self.asked_at = read_instant(self.now)
                     renewed = await self.persist(stores.lease.renew, renewal_of(self.lease))
                     self.note_renewal(asked_at, renewed.lease_expires_at_ms)
             except FlowFabricError as error:
@@ -131,16 +140,16 @@ class HeldLease:
         """Estimate the store's clock."""
         return int(self.now() * 1_000 + self.store_offset_ms)
 
-    def note_renewal(self, asked_at: float, expires_at_ms: int) -> None:
+    def note_renewal(self, asked_at: Instant, expires_at_ms: int) -> None:
         """Note a renewal that was asked for at `asked_at`."""
         # A notice of its loss may have overtaken the answer. Then the next renewal stays due.
         self.renewed_at = min(asked_at, self.asked_at)
-        self.failures = 0
+        self.held_at, self.failures = asked_at, 0
         self.store_offset_ms = expires_at_ms - self.lease.lease_ttl_ms - self.now() * 1_000
 
     def renew_now(self) -> None:
         """Have the lease renewed at the next opportunity. It is in doubt until then."""
-        self.renewed_at = self.asked_at = float("-inf")
+        self.renewed_at = self.asked_at = LONG_AGO
 
     def lose(self, reason: str) -> None:
         """Note that the lease is gone, once, and tell its holder."""

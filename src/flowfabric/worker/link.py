@@ -19,6 +19,7 @@ from flowfabric.telemetry import log
 from flowfabric.telemetry.exception_texts import Origin
 from flowfabric.worker.attempt import Ending
 from flowfabric.worker.handing_back import Past
+from flowfabric.worker.instants import LONG_AGO, Instant
 
 HEAD: Final = struct.Struct("!I")
 _WITHOUT_CODE: Final = {kind.__name__: kind for kind in (KeyMissing, ValueMissing)}
@@ -50,6 +51,7 @@ class Begin(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     lease: Lease
     past: Past
     store_offset_ms: float
+    held_at: Instant = LONG_AGO
     server: str = ""
     """The URL of the worker's server, if it has one: others are told to answer there."""
 
@@ -61,9 +63,10 @@ class Cancel(msgspec.Struct, frozen=True, tag=True):
 
 
 class Health(msgspec.Struct, frozen=True, tag=True):
-    """How many renewals of the lease in a row did not get through."""
+    """How many renewals of the lease in a row did not get through, and when the last successful one was sent."""
 
     failures: int
+    held_at: Instant = LONG_AGO
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True, tag=True):

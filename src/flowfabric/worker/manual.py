@@ -14,7 +14,7 @@ from flowfabric.client.durations import Duration
 from flowfabric.client.words import either
 from flowfabric.contract import ids, limits
 from flowfabric.contract.backend import Stores
-from flowfabric.contract.errors import FlowFabricError, Misuse, WorkerAtCapacity
+from flowfabric.contract.errors import FlowFabricError, LeaseExpired, Misuse, WorkerAtCapacity
 from flowfabric.contract.ids import (
     AttemptId,
     ClaimId,
@@ -37,13 +37,13 @@ from flowfabric.contract.worker import WorkerRegister
 from flowfabric.deadlines import clean_up
 from flowfabric.payloads.settings import with_codec
 from flowfabric.telemetry import log, metrics
-from flowfabric.virtual_time import loop_time
 from flowfabric.worker.app import names
 from flowfabric.worker.heartbeat import LeaseKeeper, StoresFactory
 from flowfabric.worker.identity import instance_name
 from flowfabric.worker.instance import Instance
+from flowfabric.worker.instants import Instant, read_instant
 from flowfabric.worker.leases import DRAINING, release_of
-from flowfabric.worker.manual_task import ClaimedTask, with_input
+from flowfabric.worker.manual_task import ClaimedTask, prepare
 
 _LOG: Final = log.get_logger("flowfabric.worker")
 
@@ -84,9 +84,9 @@ class WorkerClient:
         self._max_concurrent = max_concurrent
         self._held = 0
         self._claiming = 0
-        self._unanswered: dict[ClaimId, float] = {}
+        self._unanswered: dict[ClaimId, Instant] = {}
         """Claims that were given up without an answer, and when they were first sent."""
-        self._grant_ids: dict[tuple[str, int], tuple[LeaseId, AttemptId]] = {}
+        self._grant_ids: dict[tuple[str, int], tuple[LeaseId, AttemptId, Instant]] = {}
         self.registration: Final = WorkerRegister(
             worker_id=WorkerId(worker_id),
             worker_instance=instance_name(worker_id, instance),
@@ -133,11 +133,9 @@ class WorkerClient:
         `PayloadTooLarge` or `ExecutionNotTerminal` when the input cannot be read: the lease runs out then.
         """
         with self._place() as keeper:
-            first_asked_at: float | None = None
-            claim_id = ClaimId(ids.mint_uuid())
+            claim_id, asked_at = ClaimId(ids.mint_uuid()), read_instant()
             if self._unanswered:
-                claim_id, first_asked_at = self._unanswered.popitem()
-            asked_at = loop_time()
+                claim_id, asked_at = self._unanswered.popitem()
             try:
                 claimed = await self._stores.lease.claim(
                     self._instance.claim(wait_ms=wait_ms, claim_id=claim_id)
@@ -146,9 +144,12 @@ class WorkerClient:
                     with suppress_refusal():
                         await self._stores.lease.release(release_of(surplus, DRAINING))
             except BaseException:
-                self._unanswered[claim_id] = first_asked_at or asked_at
+                self._unanswered[claim_id] = asked_at
                 raise
-        return await self._hold(claimed.leases[0], keeper, first_asked_at) if claimed.leases else None
+        try:
+            return await self._hold(claimed.leases[0], keeper, asked_at) if claimed.leases else None
+        except LeaseExpired:
+            return None
 
     async def claim_via_grant(
         self,
@@ -190,8 +191,8 @@ class WorkerClient:
         """
         with self._place() as keeper:
             key = (grant.execution_id, grant.expires_at_ms)
-            lease_id, attempt_id = self._grant_ids.setdefault(
-                key, (LeaseId(ids.mint_uuid()), AttemptId(ids.mint_uuid()))
+            lease_id, attempt_id, asked_at = self._grant_ids.setdefault(
+                key, (LeaseId(ids.mint_uuid()), AttemptId(ids.mint_uuid()), read_instant())
             )
             try:
                 taken = await self._stores.lease.claim_granted(
@@ -215,7 +216,7 @@ class WorkerClient:
                 f"the run was taken over {taken.reclaim_count} times and has failed",
                 execution_id=taken.execution_id,
             )
-        return await self._hold(taken.lease, keeper)
+        return await self._hold(taken.lease, keeper, asked_at)
 
     @contextmanager
     def _place(self) -> Generator[LeaseKeeper]:
@@ -236,11 +237,11 @@ class WorkerClient:
         finally:
             self._claiming -= 1
 
-    async def _hold(self, lease: Lease, keeper: LeaseKeeper, asked_at: float | None = None) -> ClaimedTask:
+    async def _hold(self, lease: Lease, keeper: LeaseKeeper, asked_at: Instant) -> ClaimedTask:
         self._held += 1
-        task = ClaimedTask(self._stores, lease, keeper, self._let_go, asked_at or loop_time())
+        task = ClaimedTask(self._stores, lease, keeper, self._let_go, asked_at)
         try:
-            return await with_input(task)
+            return await prepare(task)
         except BaseException:
             task.abandon()
             raise
