@@ -8,9 +8,9 @@ import signal
 import anyio
 import pytest
 
-from flowfabric import App, Client, Context, Misuse
+from flowfabric import App, Client, Context
 from flowfabric.worker import Worker
-from flowfabric.worker.entry import run_loop
+from flowfabric.worker.entry import MISUSE, run_to_end
 from tests.worker.rig import opened
 
 uvloop = pytest.importorskip("uvloop")
@@ -52,13 +52,13 @@ def test_a_worker_leaves_no_signal_ignored() -> None:
     assert uvloop.run(main()) is signal.SIG_DFL
 
 
-def test_a_variable_chooses_the_loop(monkeypatch) -> None:
+def test_a_variable_chooses_the_loop(monkeypatch, capsys) -> None:
     async def is_fast() -> bool:
         return isinstance(asyncio.get_running_loop(), uvloop.Loop)
 
     for name, expected in (("", True), ("auto", True), (" AsyncIO ", False)):
         monkeypatch.setenv("FLOWFABRIC_EVENT_LOOP", name)
-        assert run_loop(is_fast()) is expected
+        assert run_to_end(is_fast) == expected
     monkeypatch.setenv("FLOWFABRIC_EVENT_LOOP", "trio")
-    with pytest.raises(Misuse, match="FLOWFABRIC_EVENT_LOOP is"):
-        run_loop(is_fast())
+    assert run_to_end(is_fast) == MISUSE
+    assert "FLOWFABRIC_EVENT_LOOP is" in capsys.readouterr().err

@@ -36,7 +36,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             print(page(), flush=True)
             raise SystemExit(0 if words else MISUSE)
         if arguments is None:
-            _collect_less()
+            _own_process()
         from flowfabric.cli.root import run
 
         run(words)
@@ -54,8 +54,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
         raise
 
 
-def _collect_less() -> None:
-    """Spare the garbage collector its passes over freshly imported modules, at the start and at the exit."""
+def _own_process() -> None:
+    from flowfabric.process_end import PROCESS_END
+
+    PROCESS_END.is_ours = True
+    # Spare the garbage collector its passes over freshly imported modules, at the start and at the exit.
     gc.set_threshold(garbage.YOUNG_MAX, *gc.get_threshold()[1:])
     atexit.register(gc.freeze)
 

@@ -16,7 +16,7 @@ import sys
 import traceback
 import typing
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -26,6 +26,7 @@ from flowfabric.cli import exits, output, target
 from flowfabric.cli.options import option
 from flowfabric.contract.errors import FlowFabricError, Misuse, Unavailable
 from flowfabric.event_loops import find_loop_factory
+from flowfabric.process_end import PROCESS_END
 
 if TYPE_CHECKING:
     from flowfabric.client.facade import Client
@@ -233,16 +234,19 @@ def conduct(session: Session, body: Callable[[], Awaitable[int | None]], *, stay
         finally:
             await session.close()
 
-    try:
-        with asyncio.Runner(loop_factory=find_loop_factory() if stays else None) as runner:
-            status = runner.run(run())
-    except BrokenPipeError:
-        raise
-    except Exception as error:
-        if session.debug:
-            traceback.print_exc(file=sys.stderr)
-        return exits.report(_as_ours(error), as_json=session.as_json, command=session.command)
-    return status or exits.Exit.DONE
+    with ExitStack() as stack:
+        try:
+            runner = stack.enter_context(asyncio.Runner(loop_factory=find_loop_factory() if stays else None))
+            status = runner.run(run()) or exits.Exit.DONE
+        except BrokenPipeError:
+            raise
+        except Exception as error:
+            if session.debug:
+                traceback.print_exc(file=sys.stderr)
+            status = exits.report(_as_ours(error), as_json=session.as_json, command=session.command)
+        if stays:
+            PROCESS_END.limit(status)
+    return status
 
 
 def _as_ours(error: Exception) -> FlowFabricError:

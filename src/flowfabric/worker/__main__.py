@@ -13,6 +13,7 @@ from collections.abc import Sequence
 
 from flowfabric.client.tokens import find_token
 from flowfabric.contract import ids
+from flowfabric.process_end import PROCESS_END
 from flowfabric.telemetry import log
 from flowfabric.worker.entry import URL_VARIABLE, WorkerSettings, run_supervised, run_worker
 
@@ -73,4 +74,5 @@ def _address(text: str) -> tuple[str, int]:
 
 
 if __name__ == "__main__":
+    PROCESS_END.is_ours = True
     sys.exit(main())

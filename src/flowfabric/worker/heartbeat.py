@@ -11,9 +11,7 @@ this worker may have been taken for dead.
 from __future__ import annotations
 
 import asyncio
-import sys
 import threading
-import traceback
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
@@ -21,6 +19,7 @@ from inspect import isawaitable
 from typing import Final, TypeGuard, cast
 from weakref import WeakKeyDictionary, WeakSet
 
+from flowfabric.backends.losses import PROCESS_LOST
 from flowfabric.client.durations import Duration, milliseconds
 from flowfabric.contract import limits
 from flowfabric.contract.backend import Backend, Stores
@@ -35,7 +34,7 @@ from flowfabric.contract.errors import (
     WorkerNotRegistered,
 )
 from flowfabric.contract.ids import ExecutionId
-from flowfabric.contract.worker import WorkerHeartbeat, WorkerListen, WorkerRegister
+from flowfabric.contract.worker import WorkerHeartbeat, WorkerListen, WorkerMarkDead, WorkerRegister
 from flowfabric.deadlines import within
 from flowfabric.payloads.settings import without_codec
 from flowfabric.telemetry import log, metrics
@@ -44,12 +43,14 @@ from flowfabric.worker.instants import LONG_AGO, read_instant
 from flowfabric.worker.leases import (
     NOT_KEPT,
     RENEWAL_PART,
+    STALL_TTLS,
     UNHEALTHY_AFTER,
     HeldLease,
     loss_reason,
     pause_s,
     renewal_of,
 )
+from flowfabric.worker.loop_watch import LoopWatch
 
 _LOG: Final = log.get_logger("flowfabric.worker")
 
@@ -65,6 +66,8 @@ CALL_DEADLINE_MIN_S: Final = 0.25
 BEAT_DEADLINE_MIN_S: Final = 2.0
 CLOSE_DEADLINE_S: Final = 5.0
 BLOCKED_WARNING_S: Final = 1.0
+IDLE_STALL_S: Final = 300.0
+"""How long a loop without leases may be blocked before its process ends."""
 TAKEN_FOR_DEAD: Final = frozenset({LeaseExpired.code, StaleLease.code})
 """Reasons of a loss after which others may count this worker as dead, until it is heard of."""
 LISTEN_MS: Final = 20_000
@@ -119,10 +122,12 @@ class LeaseKeeper:
         self._ttl_s = lease_ttl_ms / 1_000
         self._tick_s = min(TICK_MAX_S, max(TICK_MIN_S, self._ttl_s / TICKS_PER_LIFE))
         self._registration = registration
-        self._blocked_warning_s = blocked_warning_s
+        self._watch = LoopWatch(blocked_warning_s)
+        self.on_stuck: Callable[[], object] | None = None
+        """Ends the process once its loop is blocked for good. The thread calls it."""
+        self._has_held = self._is_stuck = False
         self._watched = asyncio.get_running_loop()
         self._now = clock_of(self._watched)
-        self._watched_thread = threading.get_ident()
         self._held: dict[str, HeldLease] = {}
         self._early_losses: deque[ExecutionId] = deque(maxlen=EARLY_LOSSES_MAX)
         """Runs that were not held when their loss was heard: that may overtake the answer to a claim."""
@@ -138,9 +143,6 @@ class LeaseKeeper:
         """The earliest time to send the others."""
         self._repeats = 0
         """Heartbeats that send it once more: a failover may lose it, and the registry would keep the former one."""
-        self._progress_at = self._now()
-        self._pinged = False
-        self._warned = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stopping: asyncio.Event | None = None
         self._stop_asked = threading.Event()
@@ -170,7 +172,7 @@ class LeaseKeeper:
 
     def hold(self, held: HeldLease) -> None:
         """Renew this lease from now on."""
-        self._held[held.lease.lease_id] = held
+        self._held[held.lease.lease_id], self._has_held = held, True
         if held.lease.execution_id in self._early_losses:
             self._early_losses.remove(held.lease.execution_id)
             self._check((held.lease.execution_id,))
@@ -285,7 +287,14 @@ class LeaseKeeper:
 
     def _tick(self, stores: Stores) -> None:
         now = read_instant(self._now)
-        self._watch(now.at_s)
+        # A task may block the loop after its lease has ended, too. A slow start of the app is left alone.
+        on_stuck = self.on_stuck if self._has_held else None
+        blocked_s = self._watch.look(pings=bool(self._held or on_stuck))
+        if on_stuck and blocked_s and not self._is_stuck and self._is_hopeless(blocked_s):
+            self._is_stuck = True
+            self._call(self._end_process(stores, on_stuck, blocked_s))
+        if self._is_stuck:
+            return
         # A renewal is due early enough that, with the time between ticks, a third of the life is never exceeded.
         for held in tuple(self._held.values()):
             if held.lost_reason is not None or held.renewing:
@@ -293,8 +302,8 @@ class LeaseKeeper:
             due_after = held.ttl_s * (1 / RENEWAL_PART - 1 / TICKS_PER_LIFE)
             pause = due_after if held.failures == 0 else min(due_after, pause_s(held.failures))
             if now - held.renewed_at >= due_after and now - held.asked_at >= pause:
-                if now.at_s - self._progress_at > held.stall_limit_s:
-                    self._give_up(held)
+                if blocked_s > held.stall_limit_s:
+                    self._give_up(held, blocked_s)
                     continue
                 held.renewing = True
                 held.asked_at = now
@@ -349,15 +358,37 @@ class LeaseKeeper:
         if reason in TAKEN_FOR_DEAD:
             self._beat_at = LONG_AGO
 
-    def _give_up(self, held: HeldLease) -> None:
+    def _give_up(self, held: HeldLease, blocked_s: float) -> None:
         _LOG.error(
             "lease_given_up",
             execution_id=held.lease.execution_id,
             kind=held.lease.kind,
-            blocked_s=round(self._now() - self._progress_at, 1),
+            blocked_s=round(blocked_s, 1),
             reason="the event loop has been blocked for too long",
         )
         self._drop(held, "event_loop_blocked")
+
+    def _is_hopeless(self, blocked_s: float) -> bool:
+        """Say whether the loop has been blocked for longer than any of its runs may take."""
+        longest_s = max((held.stall_limit_s for held in tuple(self._held.values())), default=IDLE_STALL_S)
+        return blocked_s > max(longest_s, STALL_TTLS * self._ttl_s) and not self._watch.is_at_breakpoint
+
+    async def _end_process(self, stores: Stores, end: Callable[[], object], blocked_s: float) -> None:
+        """Report a lost process, so that its runs start apart and block no other worker."""
+        worker = self._registration
+        assert worker is not None, "a worker that owns its process registers"
+        reason = f"{PROCESS_LOST}: its event loop was blocked for {blocked_s:.0f} s"
+        command = WorkerMarkDead(
+            worker_instance=worker.worker_instance, namespace=worker.namespace, reason=reason
+        )
+        details = self._watch.find_culprit() | {"blocked_s": round(blocked_s, 1)}
+        try:
+            async with within(CALL_DEADLINE_MAX_S):
+                # The lines of this thread are written later, and the process ends first.
+                logged = asyncio.to_thread(lambda: _LOG.error("event_loop_stuck", **details))
+                await asyncio.gather(logged, stores.worker.mark_dead(command), return_exceptions=True)
+        finally:
+            end()
 
     async def _beat(self, stores: Stores, registration: WorkerRegister, announced: int) -> None:
         # An undoing expects news within a lease's life, and one call that hangs must not use that up.
@@ -392,50 +423,6 @@ class LeaseKeeper:
         except WorkerNotRegistered:
             await stores.worker.register(registration)
             _LOG.info("worker_registered_again", worker_instance=registration.worker_instance)
-
-    # Watching the worker's loop -----------------------------------------------------------------------------------
-
-    def _watch(self, now: float) -> None:
-        if not self._held and not self._pinged:
-            self._progress_at = now
-            return
-        if not self._pinged:
-            self._pinged = True
-            self._progress_at = now
-            try:
-                self._watched.call_soon_threadsafe(self._pong)
-            except RuntimeError:  # the worker's loop is closed
-                self._pinged = False
-            return
-        blocked_s = now - self._progress_at
-        if blocked_s > self._blocked_warning_s and not self._warned:
-            self._warned = True
-            _LOG.warning("event_loop_blocked", blocked_s=round(blocked_s, 2), **self._culprit())
-
-    def _pong(self) -> None:
-        """Runs in the worker's loop: it makes progress."""
-        now = self._now()
-        if self._warned:
-            _LOG.warning("event_loop_free_again", blocked_s=round(now - self._progress_at, 2))
-        self._warned = False
-        self._progress_at = now
-        self._pinged = False
-
-    def _culprit(self) -> dict[str, str]:
-        """Name the task that holds the worker's loop, and where it is."""
-        found: dict[str, str] = {}
-        task = asyncio.current_task(self._watched)
-        if task is not None:
-            found["task"] = task.get_name()
-        frame = sys._current_frames().get(self._watched_thread)  # pyright: ignore[reportPrivateUsage] -- diagnosis
-        if frame is not None:
-            where = traceback.extract_stack(frame, limit=1)[-1]
-            found["at"] = f"{where.filename}:{where.lineno} in {where.name}"
-        found["hint"] = (
-            "use `def` instead of `async def`, or asyncio.to_thread, for work that blocks; "
-            "process=True for work that computes"
-        )
-        return found
 
 
 async def _wait_for(event: asyncio.Event, timeout_s: float) -> None:

@@ -100,6 +100,8 @@ class End(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     report_type: str = ""
     report: bytes = b""
     origins: tuple[Origin, ...] = ()
+    is_last: bool = False
+    """The process ends now."""
 
 
 ToProcess = Begin | Cancel | Health | Answer

@@ -24,7 +24,16 @@ from flowfabric.deadlines import within
 from flowfabric.signals import install_signals
 from flowfabric.telemetry import log
 from flowfabric.worker.child_process import python_command, say_exit
-from flowfabric.worker.entry import DONE, MISUSE, REFUSED, URL_VARIABLE, WorkerSettings, open_stores
+from flowfabric.worker.entry import (
+    DONE,
+    MISUSE,
+    ON_PURPOSE,
+    REFUSED,
+    UNREACHABLE,
+    URL_VARIABLE,
+    WorkerSettings,
+    open_stores,
+)
 from flowfabric.worker.identity import instance_ending, mint_mark
 from flowfabric.worker.loading import watched_files
 
@@ -39,7 +48,7 @@ REPORT_DEADLINE_S: Final = 5.0
 KILL_GRACE_S: Final = 30.0
 """How long after its drain timeout a child may take before it is killed."""
 
-HOPELESS: Final = frozenset({MISUSE, REFUSED})
+HOPELESS: Final = frozenset({ON_PURPOSE + MISUSE, ON_PURPOSE + REFUSED})
 """Exit codes that a restart cannot change."""
 
 
@@ -128,7 +137,7 @@ class _Supervisor:
             if self._is_stopping:
                 return
             if code in HOPELESS and not self._settings.reload:
-                self._exit_code = code
+                self._exit_code = code - ON_PURPOSE
                 self.on_signal()
                 return
             crashes = 0 if time.monotonic() - begun > HEALTHY_AFTER_S else crashes + 1
@@ -170,9 +179,10 @@ class _Supervisor:
         mark = self._marks.pop(child.pid, None)
         was_signalled = child.pid in self._signalled
         self._signalled.discard(child.pid)
+        is_on_purpose = code - ON_PURPOSE in (DONE, MISUSE, UNREACHABLE, REFUSED)
         if not was_signalled:
-            _LOG.warning("process_ended", pid=child.pid, code=code)
-        if mark is not None and code not in (DONE, *HOPELESS):
+            _LOG.warning("process_ended", pid=child.pid, code=code - ON_PURPOSE if is_on_purpose else code)
+        if mark is not None and not is_on_purpose:
             reason = "killed while it drained" if was_signalled else f"{PROCESS_LOST}: {say_exit(code)}"
             ending = instance_ending(child.pid, mark)
             reporting = asyncio.create_task(report_death(self._settings, ending, reason))
