@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
@@ -107,3 +109,16 @@ async def hedge(call: Callable[[], Awaitable[Value]], every_s: float) -> Value:
         for each in copies:
             each.cancel()
         await asyncio.gather(*copies, return_exceptions=True)
+
+
+async def join(thread: threading.Thread, timeout_s: float | None = None) -> None:
+    """Wait for a thread's end, without the default executor: functions that hang may fill that."""
+    ended = Future[None]()
+    ended.set_running_or_notify_cancel()
+    waiter = threading.Thread(target=lambda: ended.set_result(thread.join(timeout_s)), daemon=True)
+    try:
+        waiter.start()
+    except RuntimeError:  # Python is ending, or has no thread left
+        return thread.join(timeout_s)
+    await asyncio.wrap_future(ended)
+    return waiter.join()

@@ -13,12 +13,12 @@ from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import suppress
 
 from flowfabric import process_end
-from flowfabric.worker import App, Context, child_main, heartbeat, leases
+from flowfabric.worker import App, Context, child_main, heartbeat, leases, thread_pool
 
 app = App("stubborn")
 never = threading.Event()
 kept = []
-process_end.GRACE_S = child_main.LEAVE_S = heartbeat.IDLE_STALL_S = 0.3
+process_end.GRACE_S = child_main.LEAVE_S = heartbeat.IDLE_STALL_S = thread_pool.STUCK_AFTER_S = 0.3
 heartbeat.STALL_TTLS = leases.STALL_TTLS = 1
 atexit.register(print, "exit handlers ran", file=sys.stderr)
 
@@ -59,6 +59,16 @@ async def blocks() -> None:
 @app.task(timeout="200ms")
 async def blocks_past_its_timeout() -> None:
     never.wait()
+
+
+@app.task(timeout="1s")
+async def fills_the_pool() -> None:
+    await asyncio.gather(*(asyncio.to_thread(never.wait) for _ in range(99)))
+
+
+@app.task
+async def needs_a_thread(ctx: Context) -> None:
+    await ctx.step("plain", os.getpid)
 
 
 @app.task

@@ -63,9 +63,17 @@ async def test_a_run_that_blocks_its_worker_for_good_goes_on_apart(url, options)
 
 async def test_a_blocked_worker_without_leases_starts_again(url) -> None:
     async with opened(url) as (rig, _), worker_process(url, "--lease-ttl", "2", app=APP) as process:
+        await logged_event(process, "worker_started")  # it publishes the timeout
         await rig.submit("blocks_past_its_timeout")
         await logged_event(process, "event_loop_stuck")
         assert await completes(rig, "leaves", names=[])
+
+
+async def test_threads_that_hang_hold_up_no_later_step(url) -> None:
+    async with opened(url) as (rig, _), worker_process(url, "--drain-timeout", "0.1", app=APP) as process:
+        await logged_event(process, "worker_started")  # it publishes the timeout
+        assert not await completes(rig, "fills_the_pool")
+        assert await completes(rig, "needs_a_thread")
 
 
 async def test_a_freeze_of_the_process_is_no_blocked_loop(monkeypatch) -> None:

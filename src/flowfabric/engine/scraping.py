@@ -20,6 +20,7 @@ from typing import Any, Final
 from flowfabric.contract.backend import Stores
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.ids import Namespace
+from flowfabric.deadlines import join
 from flowfabric.engine.survey import PATIENCE_S, Survey
 from flowfabric.hosts import is_loopback, is_ours
 from flowfabric.telemetry import log, metrics
@@ -57,7 +58,7 @@ async def serving_metrics(
         yield
     finally:
         scraping.stopping.set()
-        await asyncio.to_thread(scraping.thread.join)
+        await join(scraping.thread)
 
 
 class _Scraping:

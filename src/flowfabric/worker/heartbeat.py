@@ -35,7 +35,7 @@ from flowfabric.contract.errors import (
 )
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.worker import WorkerHeartbeat, WorkerListen, WorkerMarkDead, WorkerRegister
-from flowfabric.deadlines import within
+from flowfabric.deadlines import join, within
 from flowfabric.payloads.settings import without_codec
 from flowfabric.telemetry import log, metrics
 from flowfabric.virtual_time import clock_of, is_virtual
@@ -221,7 +221,7 @@ class LeaseKeeper:
         if self._keeping is not None:
             await self._keeping
         if self._thread.is_alive():
-            await asyncio.to_thread(self._thread.join, CLOSE_DEADLINE_S + CALL_DEADLINE_MAX_S)
+            await join(self._thread, CLOSE_DEADLINE_S + CALL_DEADLINE_MAX_S)
 
     def _check(self, execution_ids: Collection[ExecutionId]) -> None:
         """Find out at once about leases that may have ended."""

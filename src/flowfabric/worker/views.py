@@ -137,7 +137,7 @@ class View:
 
     @property
     def is_lease_healthy(self) -> bool:
-        """Whether the lease is held and its renewals get through."""
+        """Whether the lease is held and its renewals get through in time."""
         return self._run.held.is_healthy
 
     @property

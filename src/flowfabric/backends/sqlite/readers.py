@@ -22,6 +22,7 @@ from flowfabric.backends.sqlite.rows import Snapshot
 from flowfabric.backends.sqlite.writer import QUEUE_MAX, Writer
 from flowfabric.backends.wakeups import hop
 from flowfabric.contract.errors import Unavailable
+from flowfabric.deadlines import join
 
 T = TypeVar("T")
 
@@ -104,9 +105,8 @@ class Readers:
             threads = list(self._threads)
             for _ in threads:
                 self._queue.put(None)
-        loop = asyncio.get_running_loop()
         for thread in threads:
-            await loop.run_in_executor(None, thread.join)
+            await join(thread)
 
     def _serve(self) -> None:
         connection: sqlite3.Connection | None = None

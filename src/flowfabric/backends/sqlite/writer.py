@@ -33,7 +33,7 @@ from flowfabric.backends.sqlite.wal import Log
 from flowfabric.backends.wakeups import Wake, Wakeups, hop
 from flowfabric.chance import CHANCE
 from flowfabric.contract.errors import FlowFabricError, Refused, Unavailable, own_copy
-from flowfabric.deadlines import drop_error
+from flowfabric.deadlines import drop_error, join
 from flowfabric.virtual_time import is_virtual, note_work
 
 T = TypeVar("T")
@@ -259,7 +259,7 @@ class Writer:
         if self._thread is None:
             self._serve_here()
         else:
-            await asyncio.get_running_loop().run_in_executor(None, self._thread.join)
+            await join(self._thread)
 
     def _serve_here(self) -> None:
         """Do in the event loop what is queued; at its end, let go of the connection."""
