@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from functools import partial
 
 import asyncpg
 import pytest
@@ -20,6 +21,7 @@ from flowfabric.contract.states import CancelSource
 from flowfabric.contract.worker import WorkerRegister
 from flowfabric.engine.outages import Outages
 from flowfabric.engine.timers import timer_loop
+from tests.backends.brief_delays import delay_briefly
 from tests.backends.postgres.work import LONG_S, asleep_for_timers, opened, store_of, told_of_timers
 from tests.backends.working import PATIENCE_S, claim, create, gone, served, waiting
 
@@ -124,16 +126,14 @@ async def test_the_servers_clock_ends_a_wait(place: str) -> None:
     """On the server's clock a wait ends when its instant comes."""
     async with opened(place) as (store,):
         await told_of_timers(store)
-        now = await store.now_ms()
-        execution_id = await create(store, delay_until_ms=now + 300)
-        batch = await store.timers.read_due(10)
-        assert (batch.due, batch.next_due_at_ms) == ((), now + 300)
+        execution_id, due_ms, batch = await delay_briefly(store, partial(create, store))
+        assert (batch.due, batch.next_due_at_ms) == ((), due_ms)
         async with asyncio.timeout(PATIENCE_S):
             await store.timers.wait_change(batch.next_due_at_ms, LONG_S)
             while not (due := (await store.timers.read_due(10)).due):
                 pass
         assert due[0].execution_id == execution_id
-        assert await store.now_ms() >= now + 300
+        assert await store.now_ms() >= due_ms
 
 
 async def test_the_earliest_come_first(place: str, clock: ManualClock) -> None:

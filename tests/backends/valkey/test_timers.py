@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from functools import partial
 from typing import Any
 
 import hiredis
@@ -20,6 +21,7 @@ from flowfabric.contract.states import CancelSource
 from flowfabric.contract.worker import WorkerRegister
 from flowfabric.engine.outages import Outages
 from flowfabric.engine.timers import run_due, timer_loop
+from tests.backends.brief_delays import delay_briefly
 from tests.backends.valkey.wire.servers import Cluster, Server
 from tests.backends.valkey.work import forget_hints, in_partition, opened, settled, store_of
 from tests.backends.working import PATIENCE_S, claim, create, gone, served, until, waiting
@@ -87,16 +89,14 @@ async def test_moving_the_clock_wakes(place: str, clock: ManualClock) -> None:
 async def test_the_servers_clock_ends_a_wait(single: Server) -> None:
     """On the servers' clock a wait ends when its instant comes."""
     async with opened(single.url) as (store,):
-        now = await store.now_ms()
-        execution_id = await create(store, delay_until_ms=now + 80)
-        batch = await store.timers.read_due(10)
-        assert (batch.due, batch.next_due_at_ms) == ((), now + 80)
+        execution_id, due_ms, batch = await delay_briefly(store, partial(create, store))
+        assert (batch.due, batch.next_due_at_ms) == ((), due_ms)
         async with asyncio.timeout(PATIENCE_S):
             await store.timers.wait_change(batch.next_due_at_ms, LONG_S)
             while not (due := (await store.timers.read_due(10)).due):
                 pass
         assert due[0].execution_id == execution_id
-        assert await store.now_ms() >= now + 80
+        assert await store.now_ms() >= due_ms
 
 
 async def test_engines_share_what_is_due(place: str, clock: ManualClock) -> None:
@@ -253,7 +253,7 @@ async def test_a_known_timer_that_went_away_hides_no_later_one(single: Server) -
         await one.execution.cancel(
             ExecutionCancel(execution_id=early, source=CancelSource.OPERATOR_OVERRIDE, reason="test")
         )
-        await create(other, execution_id=in_partition(3), delay_until_ms=now + 100)
+        await delay_briefly(other, lambda **more: create(other, execution_id=in_partition(3), **more))
         await settled(other)
         while not await run_due(other):  # noqa: ASYNC110 (the servers' clock has no event)
             await asyncio.sleep(0.01)  # sleeps: until the servers' clock is there
