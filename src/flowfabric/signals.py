@@ -14,7 +14,12 @@ import signal
 import threading
 from collections.abc import Callable
 from time import monotonic
+from types import FrameType
 from typing import Any, Final
+
+from flowfabric.process_end import PROCESS_END
+
+INTERRUPTS_MAX: Final = 3
 
 
 def install_signals(on_signal: Callable[[], None], *, once_within_s: float = 0.5) -> Callable[[], None]:
@@ -27,6 +32,7 @@ def install_signals(on_signal: Callable[[], None], *, once_within_s: float = 0.5
     of_loop: dict[int, Any] = dict(getattr(loop, "_signal_handlers", {}))
     installed: dict[signal.Signals, Any] = {}
     terminated_at = -math.inf
+    unhandled: list[int] = []
 
     def on_terminate() -> None:
         nonlocal terminated_at
@@ -34,7 +40,11 @@ def install_signals(on_signal: Callable[[], None], *, once_within_s: float = 0.5
             terminated_at = monotonic()
             on_signal()
 
-    for number, handler in ((signal.SIGTERM, on_terminate), (signal.SIGINT, on_signal)):
+    def on_interrupt() -> None:
+        unhandled.clear()
+        on_signal()
+
+    for number, handler in ((signal.SIGTERM, on_terminate), (signal.SIGINT, on_interrupt)):
         former = signal.getsignal(number)
         try:
             loop.add_signal_handler(number, handler)
@@ -42,6 +52,10 @@ def install_signals(on_signal: Callable[[], None], *, once_within_s: float = 0.5
             continue
         # What a loop sets does nothing by itself: left behind, it would have the signal ignored.
         installed[number] = None if former == signal.getsignal(number) else former
+    if PROCESS_END.is_ours and signal.SIGINT in installed:
+        signal.signal(
+            signal.SIGINT, functools.partial(_count_interrupt, unhandled, signal.getsignal(signal.SIGINT))
+        )
     before = _forks.of_program
     _forks.of_program = {**installed, **before}
     unshield = shield_forks()
@@ -57,6 +71,15 @@ def install_signals(on_signal: Callable[[], None], *, once_within_s: float = 0.5
                 signal.signal(number, former)
 
     return restore
+
+
+def _count_interrupt(unhandled: list[int], of_loop: Any, number: int, frame: FrameType | None) -> None:
+    """Pass a Ctrl-C on to the loop. If a task blocks that, the third one ends the process."""
+    unhandled.append(number)
+    if len(unhandled) >= INTERRUPTS_MAX:
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
+    of_loop(number, frame)
 
 
 def shield_forks() -> Callable[[], None]:
@@ -118,6 +141,8 @@ def _is_of_loop(handler: Any) -> bool:
     """Say whether an event loop, or what runs one, set this handler: it does nothing where the loop does not run."""
     if isinstance(handler, functools.partial):
         handler = handler.func
+    if handler is _count_interrupt:
+        return True
     owner = getattr(handler, "__self__", None)
     return isinstance(owner, asyncio.AbstractEventLoop | asyncio.Runner) or (
         getattr(handler, "__module__", None) == "asyncio.unix_events"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import signal
 import sys
 from asyncio.subprocess import PIPE
 
@@ -11,7 +12,7 @@ import pytest
 
 from flowfabric.contract.execution import ResultCompleted
 from flowfabric.worker import loop_watch
-from tests.worker.rig import opened
+from tests.worker.rig import opened, until
 from tests.worker.test_processes import ROOT, ended, logged_event, outcome, worker_process
 
 APP = "tests/worker/stubborn_app.py"
@@ -74,6 +75,15 @@ async def test_threads_that_hang_hold_up_no_later_step(url) -> None:
         await logged_event(process, "worker_started")  # it publishes the timeout
         assert not await completes(rig, "fills_the_pool")
         assert await completes(rig, "needs_a_thread")
+
+
+@pytest.mark.parametrize("loop", ["auto", "asyncio"])
+async def test_ctrl_c_ends_a_blocked_worker(url, loop) -> None:
+    async with opened(url) as (rig, _), worker_process(url, app=APP, FLOWFABRIC_EVENT_LOOP=loop) as process:
+        await rig.submit("blocks")
+        await logged_event(process, "event_loop_blocked")
+        await until(lambda: process.returncode is not None or bool(process.send_signal(signal.SIGINT)))
+        assert process.returncode in (-signal.SIGINT, 255)  # asyncio has 255 if `send_signal` has reaped it
 
 
 async def test_a_freeze_of_the_process_is_no_blocked_loop(monkeypatch) -> None:

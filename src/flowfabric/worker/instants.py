@@ -29,6 +29,8 @@ class Instant(msgspec.Struct, frozen=True, order=True, gc=False):
 
 
 LONG_AGO: Final = Instant(-math.inf, 0.0)
+FAR_AHEAD: Final = Instant(math.inf, 0.0)
+"""For the made-up lease of a replay, which never ages."""
 
 
 def read_instant(clock: Callable[[], float] = loop_time) -> Instant:
