@@ -12,10 +12,12 @@ import msgspec
 import pytest
 
 import flowfabric
+from flowfabric.backends.renewing import renew_all
 from flowfabric.client import resend, transport
 from flowfabric.client.errors import ResultTimeout, SubmitManyFailed
 from flowfabric.client.facade import Client
 from flowfabric.client.http import HttpStores
+from flowfabric.contract import ids
 from flowfabric.contract.errors import (
     LaneNotAccepting,
     OutcomeUnknown,
@@ -172,6 +174,31 @@ async def test_what_a_repeated_claim_gets_stays_its_own(
             LeaseRelease(execution_id=lease.execution_id, fence=lease.fence, reason=CALLER_GONE)
         )
     await complete(stores, lease)
+
+
+async def test_a_repeated_claim_releases_renewed_leases_that_it_no_longer_gets(
+    proxy: CuttingProxy, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its first try fails among the renewals, and a new limit admits only one run to the second."""
+    stores = connect()
+    runs = [(await stores.execution.create(CREATE)).execution_id for _ in range(2)]
+    claim = LeaseClaim(
+        worker_id="w", worker_instance="w-1", lanes=("default",), max_tasks=2, claim_id=ids.mint_uuid()
+    )
+
+    async def renew_and_fail(*arguments):
+        await renew_all(*arguments)
+        raise Unavailable
+
+    proxy.cut("/claim", Cut.REPLY)
+    with monkeypatch.context() as patched:
+        patched.setattr("flowfabric.client.http.renew_all", renew_and_fail)
+        with pytest.raises(Unavailable):
+            await stores.lease.claim(claim)
+    await Client(stores).quotas.set("lane:default", max_running=1)
+    (first,) = (await stores.lease.claim(claim)).leases
+    await complete(stores, first)
+    assert {first.execution_id, (await claim_one(stores)).execution_id} == set(runs)
 
 
 async def test_a_used_grant_whose_reply_is_lost_is_the_same_lease(

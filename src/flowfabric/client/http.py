@@ -45,7 +45,7 @@ from flowfabric.contract.execution import ExecutionsCreated, ExecutionStore
 from flowfabric.contract.flow import FlowCreate, FlowStore
 from flowfabric.contract.ids import ClaimId, ExecutionId
 from flowfabric.contract.lane import LaneStore
-from flowfabric.contract.lease import LeaseClaim, LeaseRenew, LeasesClaimed, LeaseStore
+from flowfabric.contract.lease import Lease, LeaseClaim, LeaseRelease, LeaseRenew, LeasesClaimed, LeaseStore
 from flowfabric.contract.manifest import Repeatable, Scope
 from flowfabric.contract.notice import NoticeStore
 from flowfabric.contract.operations import OPERATIONS, Operation
@@ -55,7 +55,7 @@ from flowfabric.contract.signal import SignalStore
 from flowfabric.contract.step import StepStore
 from flowfabric.contract.stream import FramePage, StreamAppend, StreamStore, StreamTail
 from flowfabric.contract.suspension import SuspensionStore
-from flowfabric.contract.transient import FOREIGN_STATUS
+from flowfabric.contract.transient import FOREIGN_STATUS, suppress_refusal
 from flowfabric.contract.worker import WorkerStore
 from flowfabric.deadlines import hedge, within
 from flowfabric.version import VERSION
@@ -168,8 +168,8 @@ class HttpStores:
         self._first_answer: asyncio.Event | None = None
         self._minted: Iterator[ExecutionId] = iter(())
         """Ids for single creates, once the capabilities are known."""
-        self._claims: dict[ClaimId | None, None] = {}
-        """Claims that were sent and not answered, oldest first."""
+        self._claims: dict[ClaimId | None, dict[str, Lease]] = {}
+        """Claims that were sent and not answered, oldest first, with the leases that their callers did not get."""
         self.on_resend: Callable[[FlowFabricError, float], None] | None = None
         """Told before a call is sent again: what is in the way, and for how many seconds it has been."""
         self.execution: ExecutionStore = _store(ExecutionStore, "execution", self.call)
@@ -337,10 +337,27 @@ class HttpStores:
             raise
         if isinstance(command, LeaseClaim):
             if is_again:
-                # Another server may be handing them back, since its caller went away, but not once they are renewed.
-                reply = LeasesClaimed(leases=await renew_all(reply.leases, self.lease.renew))
+                reply = await self._secure(command, reply)
             self._claims.pop(command.claim_id, None)
         return reply
+
+    async def _secure(self, command: LeaseClaim, reply: LeasesClaimed) -> LeasesClaimed:
+        """Renew the leases of a repeated claim: another server may be handing them back, but no renewed ones.
+
+        So this client releases a lease that an earlier try has renewed and this reply lacks, as under a new limit.
+        """
+        earlier = self._claims.get(command.claim_id, {})
+        leases = {lease.lease_id: lease for lease in reply.leases}
+        try:
+            for left in [each for each in earlier.values() if each.lease_id not in leases]:
+                with suppress_refusal():
+                    await self.lease.release(
+                        msgspec.structs.replace(LeaseRelease.unheard(left), reason="draining")
+                    )
+            return LeasesClaimed(leases=await renew_all(reply.leases, self.lease.renew))
+        except BaseException:
+            earlier.update(leases.items())
+            raise
 
     async def _exchange(
         self, operation: Operation, command: msgspec.Struct, timeout_s: float, *, long: bool
@@ -363,7 +380,7 @@ class HttpStores:
     def _was_sent(self, command: LeaseClaim) -> bool:
         """Note that a claim is sent; say whether it was before, and not answered."""
         was_sent = command.claim_id in self._claims
-        self._claims[command.claim_id] = None
+        self._claims.setdefault(command.claim_id, {})
         if len(self._claims) > CLAIMS_KNOWN_MAX:
             del self._claims[next(iter(self._claims))]
         return was_sent
