@@ -71,6 +71,20 @@ async def needs_a_thread(ctx: Context) -> None:
     await ctx.step("plain", os.getpid)
 
 
+async def end_loop(how: str) -> None:
+    if how == "exit":
+        sys.exit()
+    for task in asyncio.all_tasks():
+        task.cancel()
+
+
+@app.task
+async def ends_the_loop(how: str) -> None:
+    """It gets through only in a process of its own."""
+    if "--url" in sys.argv:
+        await asyncio.gather(end_loop(how))
+
+
 @app.task
 async def exits(ctx: Context, code: int) -> None:
     if ctx.fencing_token == 1:

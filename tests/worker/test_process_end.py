@@ -86,6 +86,16 @@ async def test_ctrl_c_ends_a_blocked_worker(url, loop) -> None:
         assert process.returncode in (-signal.SIGINT, 255)  # asyncio has 255 if `send_signal` has reaped it
 
 
+@pytest.mark.parametrize("how", ["exit", "cancel"])
+async def test_a_run_that_ends_the_event_loop_ends_no_second_worker(url, how) -> None:
+    async with opened(url) as (rig, _):
+        run = await rig.submit("ends_the_loop", json.dumps({"how": how}).encode())
+        async with worker_process(url, app=APP) as process:
+            assert "sys.exit() in a branch" in (await ended(process))[1]
+        async with worker_process(url, app=APP):
+            assert isinstance(await rig.result(run), ResultCompleted)
+
+
 async def test_a_freeze_of_the_process_is_no_blocked_loop(monkeypatch) -> None:
     times = [0.0]
     monkeypatch.setattr(loop_watch, "clock_of", lambda _: lambda: times[-1])

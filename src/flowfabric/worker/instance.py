@@ -121,12 +121,12 @@ class Instance:
         await self._stores.worker.register(registration)
         self._is_registered = True
 
-    async def leave(self) -> None:
+    async def leave(self, reason: str = "stopped") -> None:
         """Leave the registry now. Without an acknowledged entry the store may be away; entries also lapse."""
         command = WorkerMarkDead(
             worker_instance=self.registration.worker_instance,
             namespace=self.registration.namespace,
-            reason="stopped",
+            reason=reason,
         )
         try:
             if self._is_registered:
