@@ -41,6 +41,7 @@ async def _set_for(seconds: float, target: object, **values: object) -> None:
 @contextlib.contextmanager
 def _struck(process: Process, chance: random.Random, strike: Callable[[], object]) -> Iterator[None]:
     """Strike a process in the middle of some work."""
+    History.current.silenced.add(process.name)
     process.after(chance.randrange(chance.choice([10, 100, 300])), strike)
     yield
     process.after(0, None)
@@ -120,6 +121,7 @@ async def stutter(cluster: Cluster, chance: random.Random, seconds: float) -> No
 
 async def cut_worker(cluster: Cluster, chance: random.Random, seconds: float) -> None:
     machine = _any(chance, cluster.workers)
+    History.current.silenced.add(machine.name)
     cluster.network.cut[machine] = chance.choice(["refused", "silent"])
     await pause(seconds)
     cluster.network.cut.pop(machine, None)

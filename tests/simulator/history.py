@@ -69,6 +69,8 @@ class History(logging.Handler):
         """When each command of `requests` was sent to its server, by its `id`."""
         self.notes: dict[str, list[Any]] = defaultdict(list)
         self.faults: list[Fault] = []
+        self.silenced: set[str] = set()
+        """The processes that were killed, frozen or cut off."""
         self.lines: list[tuple[float, str]] = []
         self.warnings: list[str] = []
         self.violations: list[dict[str, Any]] = []

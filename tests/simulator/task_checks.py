@@ -35,10 +35,8 @@ UNPINNING_FAULTS = (
     *CLOCK_FAULTS,
 )
 """A live worker may seem dead, or a server may stop or fail between a lease and taking it back."""
-SILENCING_FAULTS = (
-    *("kill_worker", "freeze_worker", "cut_worker", "freeze_server", "lossy_network", "slow_network"),
-    *("failover", "wrong_server_clock"),
-)
+SILENCING_FAULTS = ("lossy_network", "failover", "wrong_server_clock")
+"""Any worker may lose its leases."""
 STEP_ERRORS = {
     "PermanentError",
     "ConnectionError",
@@ -74,7 +72,7 @@ def is_calm(history: History) -> bool:
 def check_leases_last(outcome: Outcome, history: History) -> None:
     """No lease runs out while its worker lives and is heard: none is granted and then forgotten, or dropped."""
     # A worker on the store itself runs timers while no server hears the others.
-    is_unheard = history.had("kill_server") and any(
+    is_unheard = history.had("kill_server", "freeze_server") and any(
         call.by.startswith("worker") for call in history.called("lease.expire")
     )
     overtaken = _find_overtaken_claims(history)
@@ -92,7 +90,7 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
     gone -= {call.by for call in history.called("worker.mark_dead") if call.is_ok}
     for run_id, run in outcome.runs.items() if not (is_unheard or history.had(*SILENCING_FAULTS)) else ():
         for event in run.lease_events if run.info.kind != scripted.KIND else ():
-            is_excused = event.lease_id in overtaken or event.worker_instance in gone
+            is_excused = event.lease_id in overtaken or event.worker_instance in gone | history.silenced
             if event.reason == "lease_expired" and not is_excused:
                 history.violate("a lease runs out without a cause", event, run_id)
             elif event.reason == STOPPED and event.name.value == "released" and run_id not in refused:

@@ -538,6 +538,7 @@ class Interpreter(Cooperating):
             else:
                 faults, process = ["kill_children"], process.child
             history.faults += [Fault(name, now(), now()) for name in faults]
+            history.silenced.add(process.name)
             process.die()
             await pause(1)
 
