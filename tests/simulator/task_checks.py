@@ -75,6 +75,7 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
     is_unheard = history.had("kill_server", "freeze_server") and any(
         call.by.startswith("worker") for call in history.called("lease.expire")
     )
+    started = {(note.run, note.epoch) for note in history.notes["start"]}
     overtaken = _find_overtaken_claims(history)
     # A member of a cancelled workflow may keep its lease, and is refused a new call.
     refused = {call.command.execution_id for call in history.called("flow.call") if _is_answer(call.reply)}
@@ -90,7 +91,10 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
     gone -= {call.by for call in history.called("worker.mark_dead") if call.is_ok}
     for run_id, run in outcome.runs.items() if not (is_unheard or history.had(*SILENCING_FAULTS)) else ():
         for event in run.lease_events if run.info.kind != scripted.KIND else ():
-            is_excused = event.lease_id in overtaken or event.worker_instance in gone | history.silenced
+            worker = (event.worker_instance or "").partition(":")[0]
+            # The answer to a claim may be stuck in a frozen server.
+            is_stuck = history.had("freeze_server") and (run_id, event.lease_epoch) not in started
+            is_excused = is_stuck or event.lease_id in overtaken or worker in gone | history.silenced
             if event.reason == "lease_expired" and not is_excused:
                 history.violate("a lease runs out without a cause", event, run_id)
             elif event.reason == STOPPED and event.name.value == "released" and run_id not in refused:
