@@ -21,6 +21,7 @@ from flowfabric.contract.errors import OutcomeUnknown, ResourceExhausted, Unavai
 from flowfabric.engine import outages
 from flowfabric.engine.outages import Outages
 from flowfabric.engine.timers import FailureTracker, serve_due
+from tests.clock import Clock
 from tests.conformance.world import START_MS, TTL_MS, World
 from tests.postgres import session as postgres
 from tests.worker.rig import opened, until
@@ -217,3 +218,22 @@ async def test_leases_outlast_a_jump_of_the_stores_clock(monkeypatch) -> None:
 
         await until(is_prolonged)
         await world.execution.complete(lease)
+
+
+@pytest.mark.parametrize("is_alive", [True, False])
+async def test_renewals_come_first_after_a_standstill_as_long_as_a_lease(
+    world, wall, monkeypatch, is_alive
+) -> None:
+    """The look is only a second late, which is no outage."""
+    monkeypatch.setattr(outages, "CATCH_UP_S", 60)
+    lease, under_way = await world.leased(), {}
+    found = Outages(is_under_way=False, has_own_clock=True)
+    found.note_batch(look(START_MS, START_MS + TTL_MS))
+    world.clock.advance(TTL_MS + 1_000)
+    wall.now_s += TTL_MS / 1_000 + 1
+    await serve_due(world.backend, FailureTracker(), found, limit=9, under_way=under_way)
+    if is_alive:
+        await world.lease.renew(lease)
+    await Clock().advance(outages.CATCH_UP_S)
+    await asyncio.gather(*under_way.values())
+    assert len(await world.claim("other")) == (not is_alive)

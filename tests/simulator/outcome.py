@@ -59,8 +59,8 @@ class Run:
 
 
 class Outcome:
-    def __init__(self, history: History, *, has_own_clock: bool, retention_ms: int) -> None:
-        self.retention_ms = retention_ms
+    def __init__(self, history: History, *, has_own_clock: bool, retention_ms: int, servers: int) -> None:
+        self.retention_ms, self.servers = retention_ms, servers
         self.runs: dict[str, Run] = {}
         """Without those that retention has removed."""
         self.budgets: list[tuple[str, Any]] = []
@@ -202,7 +202,12 @@ async def _summaries(backend: Any, run: str, attempts: int) -> dict[int, Any]:
 
 async def read_outcome(cluster: Any, history: History) -> Outcome:
     backend = with_codec(cluster.backend)
-    outcome = Outcome(history, has_own_clock=bool(cluster.url), retention_ms=cluster.store.retention_ms)
+    outcome = Outcome(
+        history,
+        servers=len(cluster.servers),
+        has_own_clock=bool(cluster.url),
+        retention_ms=cluster.store.retention_ms,
+    )
     streamed, logged, written = (
         {note.run for note in history.notes[event]} for event in ("streamed", "logged", "writing")
     )

@@ -20,6 +20,7 @@ from flowfabric.worker.attempts import STOPPED
 from flowfabric.worker.leases import loss_reason
 from tests.simulator import sagas, scripted
 from tests.simulator.clients import BY_OPERATOR
+from tests.simulator.cluster import LEASE_TTL_S
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS
 from tests.simulator.loop import now
@@ -75,6 +76,12 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
     is_unheard = history.had("kill_server", "freeze_server") and any(
         call.by.startswith("worker") for call in history.called("lease.expire")
     )
+    # All renewals may go to the frozen one of two servers, by chance.
+    is_unheard |= outcome.servers > 1 and any(
+        fault.name == "freeze_server" and fault.ended - fault.began > LEASE_TTL_S / 2
+        for fault in history.faults
+    )
+    revoked = {each.execution_id for each in history.requested("lease.revoke")}
     started = {(note.run, note.epoch) for note in history.notes["start"]}
     overtaken = _find_overtaken_claims(history)
     # A member of a cancelled workflow may keep its lease, and is refused a new call.
@@ -92,8 +99,10 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
     for run_id, run in outcome.runs.items() if not (is_unheard or history.had(*SILENCING_FAULTS)) else ():
         for event in run.lease_events if run.info.kind != scripted.KIND else ():
             worker = (event.worker_instance or "").partition(":")[0]
-            # The answer to a claim may be stuck in a frozen server.
-            is_stuck = history.had("freeze_server") and (run_id, event.lease_epoch) not in started
+            # The answer to a claim may be stuck in a frozen server, and a revoke may find a lease overdue afterwards.
+            is_stuck = history.had("freeze_server") and (
+                run_id in revoked or (run_id, event.lease_epoch) not in started
+            )
             is_excused = is_stuck or event.lease_id in overtaken or worker in gone | history.silenced
             if event.reason == "lease_expired" and not is_excused:
                 history.violate("a lease runs out without a cause", event, run_id)

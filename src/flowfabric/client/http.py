@@ -66,6 +66,7 @@ ATTEMPT_TIMEOUT_S: Final = 15.0
 """How long one sending of a repeatable call waits for its reply."""
 RENEWAL_HEDGE_S: Final = 2.5
 """An unanswered renewal gets a copy after so long: a load balancer may have sent it to a machine that is gone."""
+RENEWAL_HEDGE_MIN_S: Final = 0.5
 MEMBER_S: Final = 0.01
 """So much longer for each member of a workflow that is created."""
 CLAIMS_KNOWN_MAX: Final = 1_000
@@ -365,7 +366,7 @@ class HttpStores:
         """Send a command, and again without a dispensable field that an earlier server at the same address refuses."""
         while True:
             send = partial(self._joiner.exchange, operation, command, timeout_s, long=long)
-            answer = await (hedge(send, RENEWAL_HEDGE_S) if isinstance(command, LeaseRenew) else send())
+            answer = await (hedge(send, _hedge_s(command)) if isinstance(command, LeaseRenew) else send())
             if 200 <= answer.status < 300:
                 return answer
             # No variable holds the error: it would be a cycle with this frame.
@@ -560,6 +561,12 @@ class HttpStores:
                     read = page_of(event)
                     if read is not None:
                         yield read
+
+
+def _hedge_s(renewal: LeaseRenew) -> float:
+    """Give a short lease as many tries as a usual one."""
+    share = (renewal.lease_ttl_ms or limits.LEASE_TTL_DEFAULT_MS) / limits.LEASE_TTL_DEFAULT_MS
+    return min(RENEWAL_HEDGE_S, max(RENEWAL_HEDGE_MIN_S, share * RENEWAL_HEDGE_S))
 
 
 def _as_trouble(error: FlowFabricError, answer: Answer | None) -> FlowFabricError | Trouble:

@@ -21,6 +21,9 @@ _LOG: Final = log.get_logger("flowfabric.engine")
 
 STOOD_STILL_MS: Final = 2_000
 """How late timers are noticed when this process stood still."""
+LATE_MS: Final = 50
+CATCH_UP_S: Final = 1.0
+"""After a look that is a little late, leases expire so much later: it may end a standstill in which renewals queued."""
 HELD_UP_MS: Final = 1_000
 """A write that takes longer shows an outage."""
 JUMP_MS: Final = 5_000
@@ -39,6 +42,7 @@ class Outages:
         self._looked_at_ms = 0
         self._probing = asyncio.Lock()
         self._probes = 0
+        self._catches_up_at_s = -math.inf
         self._next_due_at_ms: int | None = None
         self.ended_at_ms: int | None = None
 
@@ -50,7 +54,10 @@ class Outages:
         """Note a look at the timers, with its start and end by a monotonic clock."""
         has_jumped = self._has_own_clock and batch.now_ms - ended_s * 1_000 - self._lead_ms > JUMP_MS
         self._lead_ms = batch.now_ms - began_s * 1_000
-        if self._is_under_way or has_jumped or self._stood_still(batch):
+        late_ms = self._find_lateness_ms(batch)
+        if self._has_own_clock and LATE_MS < late_ms <= STOOD_STILL_MS:
+            self._catches_up_at_s = ended_s + CATCH_UP_S
+        if self._is_under_way or has_jumped or late_ms > STOOD_STILL_MS:
             self.ended_at_ms = batch.now_ms
             if batch.due:
                 _LOG.info("holders_may_come_back", for_s=limits.COMING_BACK_MS / 1_000)
@@ -59,6 +66,11 @@ class Outages:
         self._is_under_way = batch.is_partial
         self._looked_at_s, self._looked_at_ms = time.time(), batch.now_ms
         self._next_due_at_ms = batch.next_due_at_ms
+
+    async def wait_for_renewals(self, now_s: float) -> None:
+        """After a late look, let the renewals through that have waited for this process."""
+        if now_s < self._catches_up_at_s:
+            await asyncio.sleep(self._catches_up_at_s - now_s)
 
     async def wait_for_writes(self, backend: Backend) -> None:
         """Return once the store has taken a write. Reads go on behind a lock or a stalled disk, and renewals do not."""
@@ -76,9 +88,9 @@ class Outages:
                 self.ended_at_ms = max(now_ms, self._looked_at_ms)
             self._probes += 1
 
-    def _stood_still(self, batch: DueBatch) -> bool:
-        """Say whether this look is late although nobody moved the store's clock, as tests do."""
+    def _find_lateness_ms(self, batch: DueBatch) -> float:
+        """Return how late this look is, apart from a test's move of the store's clock."""
         if self._next_due_at_ms is None:
-            return False
+            return 0
         elapsed_ms = (time.time() - self._looked_at_s) * 1_000
-        return min(elapsed_ms, batch.now_ms - self._next_due_at_ms) > STOOD_STILL_MS
+        return min(elapsed_ms, batch.now_ms - self._next_due_at_ms)
