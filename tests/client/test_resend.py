@@ -603,13 +603,15 @@ async def test_a_dropped_stream_is_resumed_where_it_was(proxy: CuttingProxy, con
     assert proxy.count("/stream/tail") >= 4
 
 
-async def test_a_silent_renewal_gets_copies(proxy, served, monkeypatch) -> None:
+@pytest.mark.parametrize(("bound", "ttl_ms"), [("RENEWAL_HEDGE_S", None), ("RENEWAL_HEDGE_MIN_S", 200)])
+async def test_a_silent_renewal_gets_copies(proxy, served, monkeypatch, bound, ttl_ms) -> None:
     """Its lease would run out before several tries in a row have reached their deadlines."""
-    monkeypatch.setattr("flowfabric.client.http.RENEWAL_HEDGE_S", 0.02)
+    monkeypatch.setattr(f"flowfabric.client.http.{bound}", 0.02)
     async with flowfabric.connect(proxy.url) as ff:
         await ff.submit("count")
         lease = await claim_one(served.backend)
         proxy.cut("/renew", Cut.SILENCE, times=5)
-        renewed = await ff.stores.lease.renew(LeaseRenew(execution_id=lease.execution_id, fence=lease.fence))
+        renewal = LeaseRenew(execution_id=lease.execution_id, fence=lease.fence, lease_ttl_ms=ttl_ms)
+        renewed = await asyncio.wait_for(ff.stores.lease.renew(renewal), 10)
     assert renewed.lease_expires_at_ms > lease.granted_at_ms
     assert proxy.count("/renew") > 5

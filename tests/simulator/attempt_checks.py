@@ -13,7 +13,7 @@ from flowfabric.contract.lease import NO_KIND, LeasesClaimed
 from tests.simulator.cluster import LEASE_TTL_S
 from tests.simulator.faults import FAULTS
 from tests.simulator.history import History
-from tests.simulator.lateness import DELAYING_FAULTS
+from tests.simulator.lateness import was_delayed
 from tests.simulator.outcome import NEVER, Outcome, Run
 from tests.simulator.tasks import OPTIONS
 
@@ -21,6 +21,16 @@ TYPE_AFTER = {"ended_failure": "retry", "interrupted_reclaimed": "reclaim"}
 ENDS = ("released", "revoked", "expired")
 CLOCKS_APART_MS = 500
 """A worker times tries and timeouts by its estimate of the store's time."""
+UNHEARD = FAULTS.keys() - {
+    "kill_worker",
+    "kill_children",
+    "stop_worker",
+    "deploy",
+    "canary",
+    "new_key",
+    "wrong_worker_clock",
+}
+"""The faults that may hold up the notice of a lost lease."""
 BLURRING = [name for name in FAULTS if name.startswith(("slow", "lossy", "busy", "freeze", "cut", "wrong"))]
 """Faults that delay answers, and with them that estimate."""
 
@@ -116,7 +126,9 @@ def check_deadlines(outcome: Outcome, history: History) -> None:
                 history.violate("a run expires early", (run.result, deadline), run_id)
             # After an outage, the result that a worker has kept may come before the timer.
             is_late = run.state == "completed" and run.info.completed_at_ms > deadline
-            if is_late and not history.had(*DELAYING_FAULTS):
+            if is_late and not was_delayed(
+                outcome.seconds(deadline), outcome.seconds(run.info.completed_at_ms)
+            ):
                 history.violate("a run completes after its deadline", (run.info, deadline), run_id)
 
 
@@ -139,7 +151,11 @@ def check_stopping(outcome: Outcome, history: History) -> None:
     """While all is well, an async task hears at once that its lease has ended, and begins no step after that."""
     for note in history.notes["begin"] if outcome.is_clock_steady else ():
         run = outcome.runs.get(note.run)
-        if run is None or run.info.kind.endswith("threaded") or history.had(*FAULTS, since=note.t - 30):
+        if (
+            run is None
+            or run.info.kind.endswith("threaded")
+            or history.had(*UNHEARD, since=note.t - 30, until=note.t)
+        ):
             continue
         ends = (
             each for each in run.lease_events if each.lease_epoch == note.epoch and each.name.value in ENDS
@@ -165,7 +181,9 @@ def check_former_holders(outcome: Outcome, history: History) -> None:
             may_freeze = event == "begin" or note.is_plain
             if event == "start" and note.is_past:
                 held_at[note.run, note.epoch].append(note.t)
-            elif not is_held and not (may_freeze and history.had("freeze_worker", since=note.t - 0.1)):
+            elif not is_held and not (
+                may_freeze and history.had("freeze_worker", since=note.t - 0.1, until=note.t)
+            ):
                 history.violate(f"a {name} begins under a lease that may have run out", note, note.run)
 
 

@@ -114,9 +114,11 @@ class History(logging.Handler):
         yield
         self.faults[index] = self.faults[index]._replace(ended=now())
 
-    def had(self, *names: str, since: float = 0.0) -> bool:
-        """Whether one of these faults was in effect at any time from `since` on."""
-        return any(fault.name in names and fault.ended >= since for fault in self.faults)
+    def had(self, *names: str, since: float = 0.0, until: float = float("inf")) -> bool:
+        """Whether one of these faults was in effect at any time from `since` to `until`."""
+        return any(
+            fault.name in names and fault.ended >= since and fault.began <= until for fault in self.faults
+        )
 
     def emit(self, record: logging.LogRecord) -> None:
         line = f"{PROCESS.get()} {record.levelname} {_FIELDS.sub(_sort, record.getMessage())[:3_000]}"

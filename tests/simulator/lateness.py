@@ -28,6 +28,11 @@ DELAYING_FAULTS = (
 RECOVERY_S = 5.0
 
 
+def was_delayed(since: float, until: float, *more: str) -> bool:
+    """Whether a server or the store had a fault in this time, or shortly before."""
+    return History.current.had(*DELAYING_FAULTS, *more, since=since - RECOVERY_S, until=until)
+
+
 def _is_excused(since: float) -> bool:
     history = History.current
     return history.had(*CLOCK_FAULTS) or history.had(*DELAYING_FAULTS, since=since - RECOVERY_S)

@@ -297,19 +297,19 @@ def check_retries(outcome: Outcome, history: History) -> None:
 
 def check_children(outcome: Outcome, history: History) -> None:
     """A called task does not begin long after its caller was cancelled."""
-    if not outcome.is_clock_steady or history.had("kill_server", "freeze_server", "store_away", "full_disk"):
+    if not outcome.is_clock_steady or history.requested("flow.cancel"):
         return
-    if history.had("unknown_commits", "slow_store") or history.requested("flow.cancel"):
-        return
+    outages = ("kill_server", "freeze_server", "store_away", "full_disk", "unknown_commits", "slow_store")
     submitted = history.submitted_by_tasks()
     for run_id, run in outcome.runs.items():
         caller = outcome.runs.get(run.info.flow_id)
         if caller is None or caller.state != "cancelled" or run_id in submitted or not run.is_of_task:
             continue
-        is_late = (
-            max(outcome.leased_at[run_id].values(), default=0)
-            > outcome.seconds(caller.info.completed_at_ms) + 1
+        since, until = (
+            outcome.seconds(caller.info.completed_at_ms),
+            max(outcome.leased_at[run_id].values(), default=0),
         )
+        is_late = until > since + 1 and not history.had(*outages, since=since - 1, until=until)
         if is_late and outcome.is_one_story(run_id) and outcome.is_one_story(run.info.flow_id):
             history.violate("a task starts after its caller was cancelled", run.info, run_id)
 

@@ -10,7 +10,7 @@ from flowfabric.contract.suspension import Suspended
 from flowfabric.rules.suspension import TIMED_OUT
 from tests.simulator import tasks
 from tests.simulator.history import History
-from tests.simulator.lateness import DELAYING_FAULTS, LATE_S
+from tests.simulator.lateness import LATE_S, was_delayed
 from tests.simulator.limit_checks import find_too_many, lease_span
 from tests.simulator.outcome import Outcome
 
@@ -22,12 +22,13 @@ def check_wait_timeouts(outcome: Outcome, history: History) -> None:
         for call in history.called("suspension.suspend")
         if isinstance(call.reply, Suspended) and call.command.timeout_at_ms is not None
     }
-    is_prompt = not history.had(*DELAYING_FAULTS, "hiccups")
     for run_id, run in outcome.runs.items() if outcome.is_exact else ():
         for began, end in pairwise(run.lease_events):
             if began.reason != "suspended" or not (wait := waits.get((run_id, began.lease_epoch))):
                 continue
             late_s = (end.at_ms - max(wait.timeout_at_ms, began.at_ms)) / 1_000
+            ended_s = outcome.seconds(end.at_ms)
+            is_prompt = not was_delayed(ended_s - late_s, ended_s, "hiccups")
             name, _, how = (end.reason or "").partition(":")
             if name == TIMED_OUT and (late_s < 0 or how != wait.timeout_behavior.value):
                 history.violate("a wait times out in another way", (wait, end), run_id)
