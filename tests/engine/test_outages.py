@@ -220,17 +220,23 @@ async def test_leases_outlast_a_jump_of_the_stores_clock(monkeypatch) -> None:
         await world.execution.complete(lease)
 
 
+@pytest.mark.parametrize("late", ["look", "write"])
 @pytest.mark.parametrize("is_alive", [True, False])
 async def test_renewals_come_first_after_a_standstill_as_long_as_a_lease(
-    world, wall, monkeypatch, is_alive
+    world, wall, monkeypatch, is_alive, late
 ) -> None:
-    """The look is only a second late, which is no outage."""
+    """The timer is only half a second late, which is no outage."""
     monkeypatch.setattr(outages, "CATCH_UP_S", 60)
     lease, under_way = await world.leased(), {}
     found = Outages(is_under_way=False, has_own_clock=True)
     found.note_batch(look(START_MS, START_MS + TTL_MS))
-    world.clock.advance(TTL_MS + 1_000)
-    wall.now_s += TTL_MS / 1_000 + 1
+
+    async def advance(ms: int = 500) -> None:
+        world.clock.advance(ms)
+        wall.now_s += ms / 1_000
+
+    await advance(TTL_MS + 500 * (late == "look"))
+    monkeypatch.setattr(world.backend.timers, "probe", advance if late == "write" else AsyncMock())
     await serve_due(world.backend, FailureTracker(), found, limit=9, under_way=under_way)
     if is_alive:
         await world.lease.renew(lease)

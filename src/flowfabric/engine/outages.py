@@ -23,7 +23,7 @@ STOOD_STILL_MS: Final = 2_000
 """How late timers are noticed when this process stood still."""
 LATE_MS: Final = 50
 CATCH_UP_S: Final = 1.0
-"""After a look that is a little late, leases expire so much later: it may end a standstill in which renewals queued."""
+"""After a late look or a slow write, leases expire so much later: either may be the end of a long standstill."""
 HELD_UP_MS: Final = 1_000
 """A write that takes longer shows an outage."""
 JUMP_MS: Final = 5_000
@@ -42,7 +42,7 @@ class Outages:
         self._looked_at_ms = 0
         self._probing = asyncio.Lock()
         self._probes = 0
-        self._catches_up_at_s = -math.inf
+        self._late_at_ms = -math.inf
         self._next_due_at_ms: int | None = None
         self.ended_at_ms: int | None = None
 
@@ -55,8 +55,8 @@ class Outages:
         has_jumped = self._has_own_clock and batch.now_ms - ended_s * 1_000 - self._lead_ms > JUMP_MS
         self._lead_ms = batch.now_ms - began_s * 1_000
         late_ms = self._find_lateness_ms(batch)
-        if self._has_own_clock and LATE_MS < late_ms <= STOOD_STILL_MS:
-            self._catches_up_at_s = ended_s + CATCH_UP_S
+        if late_ms > LATE_MS:
+            self._late_at_ms = batch.now_ms
         if self._is_under_way or has_jumped or late_ms > STOOD_STILL_MS:
             self.ended_at_ms = batch.now_ms
             if batch.due:
@@ -67,12 +67,14 @@ class Outages:
         self._looked_at_s, self._looked_at_ms = time.time(), batch.now_ms
         self._next_due_at_ms = batch.next_due_at_ms
 
-    async def wait_for_renewals(self, now_s: float) -> None:
-        """After a late look, let the renewals through that have waited for this process."""
-        if now_s < self._catches_up_at_s:
-            await asyncio.sleep(self._catches_up_at_s - now_s)
+    async def wait_for_holders(self, backend: Backend) -> None:
+        """Return when an overdue lease may expire: renewals that waited for this process or the store come first."""
+        began_s, was_late = time.time(), self._looked_at_ms - self._late_at_ms < CATCH_UP_S * 1_000
+        await self._wait_for_writes(backend)
+        if self._has_own_clock and (was_late or (time.time() - began_s) * 1_000 > LATE_MS):
+            await asyncio.sleep(CATCH_UP_S)
 
-    async def wait_for_writes(self, backend: Backend) -> None:
+    async def _wait_for_writes(self, backend: Backend) -> None:
         """Return once the store has taken a write. Reads go on behind a lock or a stalled disk, and renewals do not."""
         began_s, began_ms, probes = time.time(), self._looked_at_ms, self._probes
         async with self._probing:

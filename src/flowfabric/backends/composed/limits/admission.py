@@ -51,6 +51,8 @@ DENIED_MAX: Final = 8
 """How often one claim leases again, without a pause, after all its leases were denied."""
 LINED_UP_MAX: Final = 64
 """How often it does so besides because runs went into lines, and how many runs it leases at a time in the end."""
+PUT_BACK_TRIES: Final = 3
+"""After so many failures a lease is left to run out."""
 ADMITTED_MAX: Final = 65_536
 DRAIN_AFTER: Final = 4
 """Admissions in quick succession, without a denial, after which releases wait for the next one."""
@@ -312,8 +314,10 @@ class Admission:
 
         async def put_back(lease: Lease) -> None:
             # The answer waits for the others: a repetition must not get a lease that is on its way back.
-            with suppress(FlowFabricError):
-                await deny(self._decided, lease, Denial())
+            for _ in range(PUT_BACK_TRIES):
+                with suppress(FlowFabricError):
+                    await deny(self._decided, lease, Denial())
+                    return
 
         with suppress(TimeoutError):
             async with within(HANDED_BACK_WITHIN_S):
