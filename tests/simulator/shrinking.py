@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
-LISTS = ("plan", "plans", "items", "ops", "scripts", "route")
+LISTS = ("plan", "before", "plans", "items", "ops", "scripts", "route")
 OPTIONAL = (
     "delay",
     "deadline",
@@ -69,5 +69,5 @@ def _simpler(value: Any, *, may_shorten: bool = False) -> Iterator[Any]:
             if name in OPTIONAL:
                 yield {key: kept for key, kept in value.items() if key != name}
             elif name in LISTS:
-                for less in _simpler(each, may_shorten=name in ("plan", "ops", "route")):
+                for less in _simpler(each, may_shorten=name in ("plan", "before", "ops", "route")):
                     yield value | {name: less}

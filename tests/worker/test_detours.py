@@ -465,3 +465,25 @@ async def two_detours(ctx: Context) -> None:
 def test_detours_of_two_branches(ff) -> None:
     ff.submit(two_detours).result()
     assert sent == ["left", "right"]
+
+
+@app.task(formerly="mail")
+async def send(text: str) -> str:
+    sent.append(text)
+    return text
+
+
+@app.task(retries=1)
+async def is_deployed_between_attempts(ctx: Context, texts: list[str]) -> list[str]:
+    try:
+        await ctx.step("read", number_in, "1" if ctx.retry_count else "x")
+    except StepFailed:
+        await ctx.call("mail", text="sorry")
+        raise
+    return [await ctx.call(send, text) for text in texts]
+
+
+@pytest.mark.parametrize("texts", [["a", "b", "c"], ["sorry", "b"], ["a", "sorry", "c"]], ids=" ".join)
+async def test_a_renamed_task_takes_a_detours_call_only_with_its_arguments(ff: Client, texts) -> None:
+    assert await (await ff.submit(is_deployed_between_attempts, texts)).result() == texts
+    assert sorted(sent) == sorted({"sorry", *texts})

@@ -39,8 +39,11 @@ async def known_call(steps: Steps, name: str, formerly: Sequence[str], merged: S
     found = await known_name(steps, name, formerly)
     kept, inherited = steps.journal.kept, steps.calls.inherited
     if found == name and formerly and kept is not None and not is_stored(steps, kept, name):
-        # A call that was given up stands for its own arguments.
-        others = (each for each in merged if name_first_arguments(each) not in kept.steps)
+        # A call that was given up, or made on a detour, stands for its own arguments.
+        detours = steps.failures.detours
+        others = (
+            each for each in merged if name_first_arguments(each) not in kept.steps and each not in detours
+        )
         names = [name, *(each for each in formerly if not is_stored(steps, kept, each)), *others]
         called = await instantly(steps.run, _find_called(steps, names)) if kept.calls_since_ms else ()
         known = (each for each in names if each in called or is_stored(steps, kept, each))

@@ -290,6 +290,27 @@ async def test_the_book_is_away(world: World) -> None:
     assert len(leases) == CAP and {lease.execution_id for lease in leases} < set(limited)
 
 
+async def test_a_run_is_put_back_after_a_second_failure(local: World, monkeypatch) -> None:
+    """The claim succeeds with another run, so no repetition finds the lease."""
+    monkeypatch.setattr("flowfabric.backends.composed.limits.implied.FRESH_FOR_S", 600)
+    await local.budget.create(budget_id="b", hard={"tokens": 60})
+    limited, free = await local.create(policy=LIMITED), await local.create(kind="free")
+    failures: list[Callable[[str], bool]] = []
+
+    class Failing(Process):
+        async def reach(self, call: Any, argument: Any) -> Any:
+            if failures and isinstance(argument, DecisionRequest) and failures[0](argument.execution_id):
+                del failures[0]
+                raise Unavailable("no connection")
+            return await call(argument)
+
+    process = Failing(local.backend)
+    await process.lease.claim(claiming(lanes=("other",)))
+    failures += [is_book, limited.__eq__]
+    assert [each.execution_id for each in (await process.lease.claim(claiming())).leases] == [free]
+    assert (failures, await local.state(limited)) == ([], "waiting")
+
+
 async def test_the_book_is_away_when_a_grant_is_used(local: World) -> None:
     """The grant is gone by then, so the answer does not say that nothing has happened."""
     await local.budget.create(budget_id="b", hard={"tokens": 60})
