@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import bdb
 import json
 import signal
 import sys
@@ -94,6 +95,14 @@ async def test_a_run_that_ends_the_event_loop_ends_no_second_worker(url, how) ->
             assert "sys.exit() in a branch" in (await ended(process))[1]
         async with worker_process(url, app=APP):
             assert isinstance(await rig.result(run), ResultCompleted)
+
+
+async def test_a_breakpoint_is_known() -> None:
+    watch, seen = loop_watch.LoopWatch(60), []
+    debugger = bdb.Bdb()
+    debugger.user_line = lambda _: seen.append(watch.is_at_breakpoint)
+    debugger.runcall(lambda: None)
+    assert (seen, watch.is_at_breakpoint) == ([True], False)
 
 
 async def test_a_freeze_of_the_process_is_no_blocked_loop(monkeypatch) -> None:
