@@ -120,6 +120,19 @@ def test_a_worker_serves_its_backend_and_queues(manage, options, queues, schedul
     assert sorted(set(re.findall(r"shop\.[\w.]+", listed))) == schedules
 
 
+def test_a_stopped_worker_ends_beside_a_thread(manage, tmp_path) -> None:
+    with (tmp_path / "site" / "shop" / "tasks.py").open("a") as tasks:
+        tasks.write("import threading, flowfabric.process_end\nflowfabric.process_end.GRACE_S = 0.1\n")
+        tasks.write("threading.Thread(target=threading.Event().wait).start()\n")
+    with manage("flowfabric", "worker", "--drain-timeout=100ms") as worker:
+        try:
+            next(line for line in worker.stdout if "worker_started" in line)
+            worker.terminate()
+            assert worker.wait(timeout=30) == 0
+        finally:
+            worker.kill()
+
+
 def test_an_unknown_backend_is_named(manage) -> None:
     command = manage("flowfabric", "list", "--backend", "near")
     output, _ = command.communicate(timeout=60)

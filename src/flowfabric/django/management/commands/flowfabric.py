@@ -17,6 +17,7 @@ from flowfabric.cli import main, output
 from flowfabric.django.backend import BACKEND_VARIABLE, Backend, find_backends
 from flowfabric.django.interface import task_backends
 from flowfabric.django.running import keep_logging
+from flowfabric.process_end import PROCESS_END
 
 WORKER = "worker"
 _QUEUE_OPTIONS = frozenset({"--queue", "--lane"})
@@ -30,6 +31,7 @@ class Command(BaseCommand):
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Leave all options to the command line itself."""
+        PROCESS_END.is_ours = True
         try:
             self.handle(*argv[2:])
         except CommandError as error:
