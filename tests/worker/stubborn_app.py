@@ -49,6 +49,11 @@ async def leaves_apart(names: list[str]) -> None:
     kept.extend(LEFTOVERS[name]() for name in names)
 
 
+@app.task(process=True)
+async def leaves_no_thread() -> None:
+    threading.stack_size(2**60)
+
+
 @app.task
 async def blocks() -> None:
     """It gets through only in a process of its own."""

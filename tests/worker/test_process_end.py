@@ -51,6 +51,7 @@ async def test_a_stopped_worker_ends(url, names) -> None:
 async def test_a_process_of_a_task_reports_beside_its_leftovers(url) -> None:
     async with opened(url) as (rig, _), worker_process(url, app=APP):
         assert await completes(rig, "leaves_apart", names=["executor", "branch"])
+        assert await completes(rig, "leaves_no_thread")
 
 
 @pytest.mark.parametrize("options", [(), ("--processes", "2")], ids=["alone", "supervised"])
