@@ -44,11 +44,13 @@ from flowfabric.worker.leases import (
     NOT_KEPT,
     RENEWAL_PART,
     STALL_TTLS,
+    TICKS_PER_LIFE,
     UNHEALTHY_AFTER,
     HeldLease,
     loss_reason,
     pause_s,
     renewal_of,
+    tick_s,
 )
 from flowfabric.worker.loop_watch import LoopWatch
 
@@ -58,9 +60,6 @@ StoresFactory = Callable[[], Awaitable[Stores] | Stores]
 """Opens the stores for the renewal thread; called there, and what it returns is closed there."""
 
 NEWS_REPEATS: Final = 3
-TICK_MAX_S: Final = 1.0
-TICK_MIN_S: Final = 0.002
-TICKS_PER_LIFE: Final = 12
 CALL_DEADLINE_MAX_S: Final = 10.0
 CALL_DEADLINE_MIN_S: Final = 0.25
 BEAT_DEADLINE_MIN_S: Final = 2.0
@@ -120,7 +119,7 @@ class LeaseKeeper:
         self._shared = stores
         self._factory = stores_factory
         self._ttl_s = lease_ttl_ms / 1_000
-        self._tick_s = min(TICK_MAX_S, max(TICK_MIN_S, self._ttl_s / TICKS_PER_LIFE))
+        self._tick_s = tick_s(self._ttl_s)
         self._registration = registration
         self._watch = LoopWatch(blocked_warning_s)
         self.on_stuck: Callable[[], object] | None = None

@@ -53,6 +53,10 @@ UNHEALTHY_AFTER: Final = 3
 RENEWAL_PART: Final = 3
 """A lease is renewed at least once in each third of its life."""
 
+TICK_MAX_S: Final = 1.0
+TICK_MIN_S: Final = 0.002
+TICKS_PER_LIFE: Final = 12
+
 FRESH_SHARE: Final = 0.75
 """A lease may be as old as its claim. Past this share of its life, it is renewed before its task starts."""
 
@@ -209,6 +213,11 @@ class HeldLease:
 def _name_of(command: Any) -> str:
     operation = OPERATION_OF.get(command.__class__)
     return operation.name if operation is not None else "payload.read"
+
+
+def tick_s(ttl_s: float) -> float:
+    """Return the time between two looks at a lease of this length."""
+    return min(TICK_MAX_S, max(TICK_MIN_S, ttl_s / TICKS_PER_LIFE))
 
 
 def pause_s(tries: int, longest_s: float = PAUSE_MAX_S) -> float:
