@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, closing
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from functools import partial
+from itertools import chain, repeat
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import DEFAULT, AsyncMock
 
 import psycopg
 import pytest
+from starlette.applications import Starlette
 
 from flowfabric.backends import connect
 from flowfabric.backends.clock import ManualClock, SystemClock
@@ -21,9 +23,12 @@ from flowfabric.contract.errors import OutcomeUnknown, ResourceExhausted, Unavai
 from flowfabric.engine import outages
 from flowfabric.engine.outages import Outages
 from flowfabric.engine.timers import FailureTracker, serve_due
+from flowfabric.starlette import lifespan
+from flowfabric.worker import App, Worker
 from tests.clock import Clock
 from tests.conformance.world import START_MS, TTL_MS, World
 from tests.postgres import session as postgres
+from tests.valkey import session as valkey
 from tests.worker.rig import opened, until
 
 
@@ -196,6 +201,26 @@ def test_a_jump_of_the_stores_clock_is_an_outage(first_s, second_s, has_own_cloc
     found.note_batch(look(0), *first_s)
     found.note_batch(look(60_000), *second_s)
     assert found.ended_at_ms == (60_000 if is_outage else None)
+
+
+@pytest.mark.parametrize("store", ["valkey", "sqlite"])
+async def test_a_process_that_starts_after_an_outage_takes_no_lease(store, monkeypatch) -> None:
+    """On a database server it cannot know of one. On SQLite its worker has waited for the store."""
+    url = valkey.empty_node().url if store == "valkey" else "sqlite:///:memory:"
+    async with opened(url, engine=False) as (_, backend), AsyncExitStack() as stack:
+        looks, app = [], App("late")
+        app.task(name="idle")(lambda: None)
+        monkeypatch.setattr(Outages, "note_batch", lambda self, *_: looks.append(self._is_under_way))
+        if store == "valkey":
+            await stack.enter_async_context(lifespan(app, store=url)(Starlette()))
+        else:
+            answers = chain([Unavailable("the disk is full")], repeat(DEFAULT))
+            monkeypatch.setattr(
+                backend.worker, "register", AsyncMock(wraps=backend.worker.register, side_effect=answers)
+            )
+            await stack.enter_async_context(Worker(backend, app))
+        await until(lambda: bool(looks))
+        assert looks[0]
 
 
 async def test_leases_outlast_a_jump_of_the_stores_clock(monkeypatch) -> None:

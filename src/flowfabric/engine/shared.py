@@ -7,7 +7,6 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
-from flowfabric.backends.urls import SQLITE, kind_of
 from flowfabric.contract.backend import Backend
 from flowfabric.engine.supervisor import ENGINES, Engine
 
@@ -22,16 +21,13 @@ class _SharedEngine(msgspec.Struct):
 _SHARED: Final[WeakKeyDictionary[Backend, _SharedEngine]] = WeakKeyDictionary()
 
 
-async def begin_timers(backend: Backend) -> bool:
+async def begin_timers(backend: Backend, *, after_outage: bool = False) -> bool:
     """Run a store's timers from now on, together with others that want them; say whether `end_timers` is to follow."""
     shared = _SHARED.get(backend)
     if shared is None:
         if backend in ENGINES:
             return False
-        # Others that share a server's store may have lost it as well; those of a file have it as long as they live.
-        shared = _SHARED[backend] = _SharedEngine(
-            Engine(backend, after_outage=kind_of(backend.url) != SQLITE), 0
-        )
+        shared = _SHARED[backend] = _SharedEngine(Engine(backend, after_outage=after_outage or None), 0)
         await shared.engine.start()
     shared.users += 1
     return True

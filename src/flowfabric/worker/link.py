@@ -67,6 +67,8 @@ class Health(msgspec.Struct, frozen=True, tag=True):
 
     failures: int
     held_at: Instant = LONG_AGO
+    drain_ends_at_s: float | None = None
+    """Set once the worker stops."""
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True, tag=True):

@@ -22,6 +22,7 @@ from flowfabric.contract.step import StepDone, StepInfo
 from flowfabric.deadlines import cancels_of
 from flowfabric.worker.branches import start_aside
 from flowfabric.worker.journal import StoredJournal
+from flowfabric.worker.leases import DRAINING
 from flowfabric.worker.replay.timers import Site, Timer, TimerId, Timers, entry_of, timers_in
 from flowfabric.worker.replay.writes import Write, pop_batch
 from flowfabric.worker.step_records import is_budget_question, is_given_up
@@ -40,6 +41,8 @@ PATIENCE_MIN_S: Final = 0.01
 PATIENCE_MAX_S: Final = 2.0
 PATIENCE_FACTOR: Final = 3
 """A branch may take this many times as long as before to request a stored event."""
+DRAIN_FLUSH_S: Final = 8.0
+"""A release that overtakes a step's write has the step run again. A stopping worker gives its reports 10 s."""
 CALL_ROUNDS_MAX: Final = 20
 """Instant calls in a row that a turn waits for. A handler may make them until it gets that very turn."""
 
@@ -334,7 +337,7 @@ class Sequencer:
     def _fall_due(self, timer: Timer) -> None:
         if self.is_ending:
             timer.fire()
-        elif timer.id not in self._stored_timers:
+        elif timer.id not in self._stored_timers and self._run.handover is None:
             is_alone = not self._steps.running and all(each is timer for each in self.timers.find_set())
             if timer.site.is_sleep and timer.task is self._run.own_task and is_alone:
                 timer.fire()  # nothing races with it, so it decides nothing
@@ -374,8 +377,9 @@ class Sequencer:
 
     async def flush(self) -> None:
         """Give the results of steps that were cancelled after their end a moment to be stored."""
-        if self._is_closed and self.pump is not None:
-            await asyncio.wait((self.pump,), timeout=PATIENCE_MAX_S)
+        is_draining = self._run.why_cancelled == DRAINING
+        if self.pump is not None and (self._is_closed or is_draining):
+            await asyncio.wait((self.pump,), timeout=DRAIN_FLUSH_S if is_draining else PATIENCE_MAX_S)
 
     # Turns --------------------------------------------------------------------------------------------------------
 
