@@ -25,7 +25,7 @@ from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.leases import DRAINING
 from flowfabric.worker.replay.timers import Site, Timer, TimerId, Timers, entry_of, timers_in
 from flowfabric.worker.replay.writes import Write, pop_batch
-from flowfabric.worker.step_records import is_budget_question, is_given_up
+from flowfabric.worker.step_records import is_budget_question, is_given_up, is_requested
 
 if TYPE_CHECKING:
     from flowfabric.worker.steps import Steps
@@ -148,7 +148,8 @@ class Sequencer:
             began_ms = step.started_at_ms or (waitpoint.created_at_ms if waitpoint is not None else 0)
             before = bisect_right(ends, began_ms)
             pause_s = (began_ms - ends[before - 1]) / 1_000 if before else 0.0
-            expected[name] = _Expectation(stored_turn(step), PATIENCE_MIN_S + PATIENCE_FACTOR * pause_s)
+            patience_s = PATIENCE_MIN_S + PATIENCE_FACTOR * pause_s if is_requested(step) else 0.0
+            expected[name] = _Expectation(stored_turn(step), patience_s)
         for entry in kept.timers:
             for position, timer_id in enumerate(timers_in(entry)):
                 turn = (0, stored_turn(entry)[1] - 1, position)  # just before the rest of the entry's turn
@@ -200,7 +201,7 @@ class Sequencer:
             await self._enqueue(turn, 0, "", is_own=False, is_call=False)
 
     def skip(self, name: str) -> None:
-        """Expect no request for an entry that is no event."""
+        """Expect no request for an entry. Else a concurrent handler waits for it at each start."""
         self._expected.pop(name, None)
 
     @property
