@@ -200,7 +200,8 @@ class Branching:
             done, _ = await asyncio.wait([branch], timeout=item["timeout"])
             return [None if done else await self._beside(slow, meanwhile), await branch]
         finally:
-            branch.cancel()
+            if branch.cancel():
+                self.note("cuts")
 
     async def do_background(self, item: Item) -> Any:
         """Do the first item for as long as the second one takes."""

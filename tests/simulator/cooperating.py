@@ -70,7 +70,8 @@ class Cooperating(Branching):
         except TimeoutError:
             return [await self._beside(slow, meanwhile), await branch]
         finally:
-            branch.cancel()
+            if branch.cancel():
+                self.note("cuts")
 
     async def do_limit_each(self, item: Item) -> Any:
         """Give each item a time limit. Up to Python 3.11 `wait_for` makes a task of it."""

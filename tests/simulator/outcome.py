@@ -49,6 +49,22 @@ class Run:
         return self.info.public_state.value
 
     @property
+    def lost_epochs(self) -> set[int]:
+        """The epochs of the leases that ended without their worker's last writes."""
+        late = {
+            each.attempt_index
+            for each in self.attempts
+            if each.failure and each.failure.category == "attempt_timeout"
+        }
+        return {
+            each.lease_epoch
+            for each in self.lease_events
+            if each.name.value in ("expired", "revoked")
+            or "process_lost" in (each.reason or "")
+            or each.attempt_index in late
+        }
+
+    @property
     def is_of_task(self) -> bool:
         """Whether it carries out a plan: it is no workflow, script, relay or saga, and does not undo another run."""
         is_other = self.info.lane in (FLOW_LANE, scripted.QUEUE) or self.info.kind in (
@@ -112,6 +128,12 @@ class Outcome:
     def called_off(self) -> set[str | None]:
         """Return the runs with an undoing that was cancelled."""
         return {run.info.tags.get(UNDOES_TAG) for run in self.runs.values() if run.state == "cancelled"}
+
+    def has_undone_in_one_go(self, run: str) -> bool:
+        """Whether a run and its undoings are known to have lost no lease and no write."""
+        undoings = [each for each in self.runs.values() if each.info.tags.get(UNDOES_TAG) == run]
+        is_known = run in self.runs and self.has_all_writes
+        return is_known and not any(each.lost_epochs for each in (self.runs[run], *undoings))
 
     def was_reopened(self, run: Run) -> bool:
         """Whether a run is a member, and the rerun of another one may have held it back."""

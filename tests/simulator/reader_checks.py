@@ -8,10 +8,9 @@ from flowfabric.contract.states import TERMINAL_STATES
 from tests.simulator import relays
 from tests.simulator.clients import BY_OPERATOR
 from tests.simulator.history import History
-from tests.simulator.lateness import CLOCK_FAULTS, DELAYING_FAULTS, LATE_S
+from tests.simulator.lateness import CLOCK_FAULTS, LATE_S, was_delayed
 from tests.simulator.machine import play_apart
 from tests.simulator.outcome import Outcome
-from tests.simulator.task_checks import is_calm
 from tests.simulator.tasks import app
 
 
@@ -51,9 +50,9 @@ def check_streams(outcome: Outcome, history: History) -> None:
 
 
 def check_logs(outcome: Outcome, history: History) -> None:
-    """Where nothing has failed, the log of a successful attempt that was never delayed has each line once."""
+    """The log of a successful run that has lost no lease and was never delayed has each line once."""
     logged = defaultdict(list)
-    for note in history.notes["logged"] if is_calm(history) else ():
+    for note in history.notes["logged"]:
         if note.is_in_step or note.name not in logged[note.run, note.attempt]:  # a step may be tried again
             logged[note.run, note.attempt].append(note.name)
     pauses = (*history.requested("execution.delay"), *history.requested("execution.wait_children"))
@@ -61,17 +60,20 @@ def check_logs(outcome: Outcome, history: History) -> None:
     delayed = {command.execution_id for command in pauses}
     for run_id, run in outcome.runs.items():
         last = run.attempts[-1].attempt_index if run.attempts else 0
-        is_plain = history.counts[run_id, "note returns"] and run_id not in delayed
+        is_plain = history.counts[run_id, "note returns"] and run_id not in delayed and not run.lost_epochs
         is_own_end = run.state == "completed" and BY_OPERATOR not in str(run.result)
         if is_own_end and logged[run_id, last] and is_plain and outcome.is_one_story(run_id):
             stored = [line.text for line in run.lines if line.attempt_index == last and line.level == "info"]
-            if sorted(stored) != sorted(logged[run_id, last]):
+            # One branch may get something new before another one has repeated its lines.
+            as_counted = set if history.counts[run_id, "note limits"] else sorted
+            if as_counted(stored) != as_counted(logged[run_id, last]):
                 history.violate("the log is not the task's", (stored, logged[run_id, last]), run_id)
 
 
-def _is_prompt(history: History) -> bool:
+def _is_prompt(history: History, since: float, until: float) -> bool:
     """Whether nothing has kept news from clients."""
-    return not history.had(*DELAYING_FAULTS, *CLOCK_FAULTS, "lossy_network", "slow_network", "payloads_away")
+    is_delayed = was_delayed(since, until, "lossy_network", "slow_network", "payloads_away")
+    return not (is_delayed or history.had(*CLOCK_FAULTS))
 
 
 def check_results(outcome: Outcome, history: History) -> None:
@@ -85,7 +87,7 @@ def check_results(outcome: Outcome, history: History) -> None:
         if note.state not in (None, run.state) or is_foreign:
             history.violate("a client gets another end", (note, run.result), note.run)
         known_at = max(note.began, outcome.seconds(run.info.completed_at_ms))
-        if _is_prompt(history) and note.t > known_at + LATE_S:
+        if _is_prompt(history, note.t - LATE_S, note.t) and note.t > known_at + LATE_S:
             history.violate("a client hears of an end late", (note, run.info), note.run)
 
 
@@ -96,7 +98,8 @@ def check_changes(outcome: Outcome, history: History) -> None:
         for _, change in note.changes:
             names[change.execution_id].append(change.name.value)
         read_until = max((outcome.seconds(change.at_ms) for _, change in note.changes), default=0) - 0.01
-        read_until = max(read_until, (note.t - LATE_S) * _is_prompt(history))
+        if _is_prompt(history, note.began, note.began) and _is_prompt(history, note.t - LATE_S, note.t):
+            read_until = max(read_until, note.t - LATE_S)
         for run_id, run in outcome.runs.items():
             info, is_own = run.info, run.info.namespace == note.namespace
             if not is_own and run_id in names:

@@ -19,7 +19,7 @@ from tests.simulator.history import History
 from tests.simulator.limit_checks import lease_span
 from tests.simulator.loop import now
 from tests.simulator.outcome import NEVER, Outcome
-from tests.simulator.task_checks import is_calm, was_tidied_in_a_drain
+from tests.simulator.task_checks import was_tidied_in_a_drain
 from tests.simulator.tasks import OPTIONS
 
 
@@ -435,14 +435,14 @@ def check_undoing_of_reruns(outcome: Outcome, history: History) -> None:
 
 
 def check_undoing_once(outcome: Outcome, history: History) -> None:
-    """Where nothing has failed, a step is not undone again before its task has come to it again."""
+    """While no lease is lost, a step is not undone again before its task has come to it again."""
     promised = history.notes["promising"]
     undone, called_off = defaultdict(list), outcome.called_off()
-    for note in history.notes["undone"] if is_calm(history) else ():
+    for note in history.notes["undone"]:
         undone[note.run, note.name].append(note.t)
     for (run, name), times in undone.items():
         attempts = {(note.attempt, note.life) for note in promised if (note.run, note.name) == (run, name)}
-        if len(times) > max(1, len(attempts)) and run not in called_off:
+        if len(times) > max(1, len(attempts)) and run not in called_off and outcome.has_undone_in_one_go(run):
             history.violate("a step is undone more often than it was done", (name, times), run)
 
 

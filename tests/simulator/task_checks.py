@@ -17,27 +17,27 @@ from flowfabric.contract.step import name_inside
 from flowfabric.contract.transient import TRANSIENT
 from flowfabric.payloads.settings import KEYS
 from flowfabric.worker.attempts import STOPPED
-from flowfabric.worker.leases import loss_reason
+from flowfabric.worker.leases import DRAINING, loss_reason
 from tests.simulator import sagas, scripted
 from tests.simulator.clients import BY_OPERATOR
 from tests.simulator.cluster import LEASE_TTL_S
 from tests.simulator.history import History
-from tests.simulator.lateness import CLOCK_FAULTS
+from tests.simulator.lateness import CLOCK_FAULTS, was_delayed
 from tests.simulator.loop import now
 from tests.simulator.outcome import NEVER, Outcome
 from tests.simulator.reviewing import QUESTION
 
 STEP_MAX_S = 10
 TRANSIENT_NAMES = [each.__name__ for each in TRANSIENT]
-HARMLESS_FAULTS = ("lost_wakeups", "wrong_worker_clock", "new_key", "hiccups")
 UNPINNING_FAULTS = (
     *("freeze_worker", "cut_worker", "kill_server", "freeze_server", "failover", "unknown_commits"),
     "stray_requests",
     *CLOCK_FAULTS,
 )
 """A live worker may seem dead, or a server may stop or fail between a lease and taking it back."""
-SILENCING_FAULTS = ("lossy_network", "failover", "wrong_server_clock")
+SILENCING_FAULTS = ("failover", "wrong_server_clock")
 """Any worker may lose its leases."""
+NETWORK_FAULTS = ("lossy_network", "slow_network", "cut_worker", "freeze_worker", "payloads_away")
 STEP_ERRORS = {
     "PermanentError",
     "ConnectionError",
@@ -62,12 +62,6 @@ CATEGORIES = {
     "",
 }
 OF_SCRIPTS = {"suspension_timeout", "max_reclaims_exceeded"}
-
-
-def is_calm(history: History) -> bool:
-    """Whether no fault and no operator has taken a lease away."""
-    has_faults = any(fault.name not in HARMLESS_FAULTS for fault in history.faults)
-    return not (has_faults or history.notes["marks_dead"])
 
 
 def check_leases_last(outcome: Outcome, history: History) -> None:
@@ -104,6 +98,8 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
                 run_id in revoked or (run_id, event.lease_epoch) not in started
             )
             is_excused = is_stuck or event.lease_id in overtaken or worker in gone | history.silenced
+            at = outcome.seconds(event.at_ms) if outcome.is_clock_steady else 0
+            is_excused |= history.had("lossy_network", since=at - LEASE_TTL_S - 2)
             if event.reason == "lease_expired" and not is_excused:
                 history.violate("a lease runs out without a cause", event, run_id)
             elif event.reason == STOPPED and event.name.value == "released" and run_id not in refused:
@@ -138,6 +134,30 @@ def check_paid_work(outcome: Outcome, history: History) -> None:
         was = done.get((note.run, note.name))
         if was is not None and note.epoch > was.epoch and outcome.is_one_story(note.run):
             history.violate("a finished step runs again", (was, note), note.run)
+
+
+def check_repeated_steps(outcome: Outcome, history: History) -> None:
+    """A step that has not failed begins again only after a lost lease, or if it did not fit into a drain."""
+    worked = {(note.run, note.name, note.began): note.t for note in history.notes["worked"]}
+    succeeded = {(note.run, note.name, note.t) for note in history.notes["did"]}
+    interrupted = {each.execution_id for each in history.requested("execution.fail") if not each.fence}
+    interrupted |= {note.run for note in history.notes["cuts"]}
+    latest: dict[tuple[str, str], Any] = {}
+    for note in history.notes["begin"]:
+        step, run = (note.run, note.name), outcome.runs.get(note.run)
+        was, latest[step] = latest.get(step), note
+        if not was or not run or was.may_be_cut or was.epoch in run.lost_epochs or note.run in interrupted:
+            continue
+        ended_at = worked.get((*step, was.t))
+        if (ended_at is not None and (*step, ended_at) not in succeeded) or not outcome.is_one_story(
+            note.run
+        ):
+            continue
+        is_drained = any(
+            (each.lease_epoch, each.reason) == (was.epoch, DRAINING) for each in run.lease_events
+        )
+        if not is_drained or (ended_at and not was_delayed(ended_at, ended_at + 1, *NETWORK_FAULTS)):
+            history.violate("a step runs again without a cause", (was, note), note.run)
 
 
 def check_lives(outcome: Outcome, history: History) -> None:
@@ -196,7 +216,7 @@ def check_step_keys(outcome: Outcome, history: History) -> None:
 
 
 def check_once(outcome: Outcome, history: History) -> None:
-    """A call has one child. Where nothing has failed, nothing is undone twice."""
+    """A call has one child. While no lease is lost, nothing is undone twice."""
     children = defaultdict(set)
     for call in history.called("flow.call"):
         if call.is_ok and call.command.name != "undo":
@@ -211,9 +231,9 @@ def check_once(outcome: Outcome, history: History) -> None:
         if len(ids) > 1 and outcome.is_one_story(run) and run not in began_anew:
             history.violate("a call has two children", (name, sorted(ids)), run)
     undone = Counter((note.run, note.name) for note in history.notes["undone"])
-    for (run, name), count in undone.items() if is_calm(history) else ():
+    for (run, name), count in undone.items():
         above = (each.info.execution_id for each in outcome.lineage(run))
-        if count > 1 and all(map(outcome.is_one_story, (run, *above))):
+        if count > 1 and outcome.has_undone_in_one_go(run) and all(map(outcome.is_one_story, (run, *above))):
             history.violate("a step is undone twice", name, run)
 
 

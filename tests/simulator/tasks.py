@@ -104,7 +104,8 @@ async def effect(run: str, item: Item, epoch: int, names: list[str]) -> str:
     """The function of a step: it takes a while, fails the first times, and returns another value each time."""
     history, name = History.current, item["name"]
     number, began = history.count(run, name), now()
-    history.note("begin", run, name=name, epoch=epoch, names=names)
+    may_be_cut = "may_be_cut" in item or item.get("timeout")
+    history.note("begin", run, name=name, epoch=epoch, names=names, may_be_cut=may_be_cut)
     if "key" in item:
         history.note("keyed", run, name=name, epoch=epoch, key=item["key"], life=item["life"])
     await pause(item["seconds"])
@@ -118,7 +119,7 @@ async def effect(run: str, item: Item, epoch: int, names: list[str]) -> str:
         if "leaks" in item and Thread.current() is None:
             raise asyncio.CancelledError
         raise ConnectionError("no answer")
-    history.note("did", run, name=name, epoch=epoch, may_be_cut="may_be_cut" in item or item.get("timeout"))
+    history.note("did", run, name=name, epoch=epoch, may_be_cut=may_be_cut)
     return f"{name}#{number}"
 
 
