@@ -98,8 +98,20 @@ async def by_anyio(step):
         await step
 
 
-@pytest.mark.parametrize("limited", [by_asyncio, by_anyio])
-def test_no_limit_expires_around_a_held_step(limited) -> None:
+async def by_own_timer(step, *, cancels=True):
+    """A library's timer, which the worker cannot stop."""
+    task, alarm = asyncio.ensure_future(step), asyncio.Future()
+    asyncio.get_running_loop().call_later(2, (task if cancels else alarm).cancel)
+    await asyncio.wait((task, alarm), return_when=asyncio.FIRST_COMPLETED)
+    if task.cancelled() or not task.done():
+        raise TimeoutError
+
+
+@pytest.mark.parametrize(
+    ("limited", "beside_paid"),
+    [(by_asyncio, 1), (by_anyio, 1), (by_own_timer, 2), (partial(by_own_timer, cancels=False), 2)],
+)
+def test_no_limit_expires_around_a_held_step(limited, beside_paid) -> None:
     async def other():
         await pay(9, 48)
 
@@ -113,7 +125,7 @@ def test_no_limit_expires_around_a_held_step(limited) -> None:
         await beside
         return "in time"
 
-    assert deploy(agent)[:2] == ("in time", 2) and paid == {0: 1, 1: 1, 9: 1}
+    assert deploy(agent)[:2] == ("in time", 2) and paid == {0: 1, 1: 1, 9: beside_paid}
 
 
 @pytest.mark.parametrize(("last_s", "attempts"), [(1, 1), (15, 2)])

@@ -1,4 +1,4 @@
-"""Renewing what was leased a while ago, before somebody begins to work on it."""
+"""Renews the leases of an earlier claim before a worker gets them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Renew = Callable[[LeaseRenew], Awaitable[LeaseRenewed]]
 
 
 async def renew_all(leases: Iterable[Lease], renew: Renew) -> tuple[Lease, ...]:
-    """Return those that still live, with their whole time before them: whoever claims counts from now.
+    """Return the leases that still live, with their whole time before them.
 
     Raises: `Unavailable`, also when only some were renewed.
     """

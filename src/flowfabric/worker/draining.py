@@ -3,6 +3,9 @@
 A step does not begin if its function has lately taken longer than the drain has left. From then on its run begins no
 step, and its timers stand still, or a time limit would expire around a step that is only held back. When the run's
 other steps are stored, it gets the cancel that the end of the drain would have sent.
+
+Timers of threads and of some libraries cannot be stopped. So a plain function gets its cancel at once, which cuts no
+step off, and an async one as soon as it cancels a held step. An end of its own before the cancel does not count.
 """
 
 from __future__ import annotations
@@ -75,7 +78,7 @@ class Handover:
 
     def _look(self, steps: Steps) -> None:
         run = steps.run
-        if steps.running > self._held and not run.ended and run.why_cancelled is None:
+        if steps.running > self._held and run.own_task and not run.ended and run.why_cancelled is None:
             run.loop.call_later(LOOK_EVERY_S, self._look, steps)
         else:
             run.cancel(DRAINING)
@@ -88,5 +91,9 @@ async def stop_if_late(steps: Steps, function: object) -> None:
     if run.handover is None and run.drain and run.drain.would_cut(run.lease.kind, function, run.loop.time()):
         run.handover = Handover(steps)
     if run.handover is not None:
-        await run.handover.hold()
+        try:
+            await run.handover.hold()
+        except asyncio.CancelledError:
+            run.cancel(DRAINING)
+            raise
         raise asyncio.CancelledError(run.why_cancelled)
