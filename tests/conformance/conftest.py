@@ -87,11 +87,19 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         ways.append(REMOTE)
     if not ALL and definition.get_closest_marker("every_store") is None:
         # Where no store has code of its own, one of them shows that it carries out what the rules decide.
-        among = ways[1:] if _is_ruled(definition.path) else [way for way in ways if way in ALIKE]
+        is_ruled = _is_ruled(definition.path)
+        among = ways[1:] if is_ruled else [way for way in ways if way in ALIKE]
         taken = among[crc32(definition.nodeid.encode()) % len(among)]
         ways = [way for way in ways if way not in among or way == taken]
-        if one_case and taken in ("sqlite-file", REMOTE):  # they pass through the first store's code
+        if one_case and (is_ruled or taken in ("sqlite-file", REMOTE)):  # it passes through the same code
             ways.remove(FIRST)
+        if (
+            one_case
+            and not is_ruled
+            and taken == "valkey-cluster"
+            and not _differs_on_cluster(definition.path)
+        ):
+            ways.remove("valkey")
     metafunc.parametrize("access", ways, indirect=True)
 
 
@@ -124,6 +132,11 @@ def _is_ruled(file: Path) -> bool:
     """Say whether the tests of a file, named after an operation or a concept, are of something that rules decide."""
     name = f"{file.parent.name}.{file.stem.removeprefix('test_')}"
     return file.parent.name in RULED_CONCEPTS or name in RULED
+
+
+def _differs_on_cluster(file: Path) -> bool:
+    """Say whether a single Valkey server has code of its own for the tests of a file."""
+    return file.stem.startswith(("test_claim", "test_create", "test_complete", "test_fairness"))
 
 
 def _is_native(item: Any) -> bool:

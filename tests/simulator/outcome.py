@@ -132,7 +132,7 @@ class Outcome:
     def has_undone_in_one_go(self, run: str) -> bool:
         """Whether a run and its undoings are known to have lost no lease and no write."""
         undoings = [each for each in self.runs.values() if each.info.tags.get(UNDOES_TAG) == run]
-        is_known = run in self.runs and self.has_all_writes
+        is_known = run in self.runs and self.has_all_writes and self.knows_its_steps(run)
         return is_known and not any(each.lost_epochs for each in (self.runs[run], *undoings))
 
     def was_reopened(self, run: Run) -> bool:

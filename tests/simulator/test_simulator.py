@@ -5,7 +5,6 @@ No test depends on a certain history: when the product's timing changes, a seed 
 
 from __future__ import annotations
 
-import itertools
 import json
 import subprocess
 import sys
@@ -47,7 +46,10 @@ def test_a_seed_has_one_history(tmp_path: Path) -> None:
     Both seeds are judged, too. `make simulate ARGS="--seed N"` shortens a failure.
     """
     alone, second = tmp_path / "alone", tmp_path / "second"
-    seed = next(each for each in itertools.count(2) if has_threads_and_children(each))
+    size = {each: len(json.dumps(draw(str(each)))) for each in range(1, 60)}
+    seed = min(
+        filter(has_threads_and_children, range(2, 60)), key=lambda each: size[each - 1] + 2 * size[each]
+    )
     simulate("--seed", seed, "--history", alone)
     simulate("--seed", seed - 1, "--seeds", 2, "--history", second)
     assert all(word in alone.read_text() for word in ("[fault]", "'kind': 'threaded'", "'kind': 'isolated'"))

@@ -33,7 +33,7 @@ class Drain:
         """On the event loop's clock; None until the worker stops."""
         self.on_begin: Final[list[Callable[[], None]]] = []
         self._durations_ms: Final = defaultdict[tuple[str, str], deque[int]](
-            partial(deque, maxlen=DURATIONS_KEPT)
+            partial(deque[int], maxlen=DURATIONS_KEPT)
         )
 
     def begin(self, ends_at_s: float) -> None:

@@ -77,25 +77,18 @@ async def test_an_execution_never_leased_has_none(world: World) -> None:
 
 
 async def test_the_latest_thousand_are_kept(world: World) -> None:
-    """Of a very long history about the latest 1,000 entries are kept, the latest among them."""
-    lease = await world.leased()
+    """Of a very long history about the latest 1,000 entries are kept, without a gap, also by a step that adds two."""
+    lease = await world.leased(policy=policy(max_reclaim_count=0, reclaim_grace_ms=60_000))
     for _ in range(limits.HISTORY_KEPT + 300):
         world.clock.advance(1)
         await world.lease.renew(lease)
     events = await world.history(lease.execution_id)
     assert limits.HISTORY_KEPT <= len(events) <= limits.HISTORY_KEPT * 1.1
     assert events[-1].at_ms == world.now_ms
-
-
-async def test_a_long_history_has_no_gaps(world: World) -> None:
-    """Also a step that tells of a lost lease and of the end at once keeps a long history in one piece."""
-    lease = await world.leased(policy=policy(max_reclaim_count=0, reclaim_grace_ms=60_000))
-    for _ in range(limits.HISTORY_KEPT):
-        await world.lease.renew(lease)
     world.clock.advance(TTL_MS)
     await world.grant(lease.execution_id, "b")
     ids = [event.event_id for event in await world.history(lease.execution_id)]
-    assert ids == list(range(ids[0], limits.HISTORY_KEPT + 4))
+    assert ids == list(range(ids[0], limits.HISTORY_KEPT + 304))
 
 
 @pytest.mark.parametrize(

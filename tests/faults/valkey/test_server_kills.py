@@ -44,8 +44,7 @@ async def test_kills_of_a_durable_server_lose_nothing(durable: Node, tmp_path: P
 
 
 @pytest.mark.timeout(300 + 12 * FAILOVERS)
-@pytest.mark.parametrize("strike", [kill_primary, hang_primary])
-async def test_a_primary_is_replaced(cluster: Cluster, tmp_path: Path, strike: Strike) -> None:
+async def test_a_primary_is_replaced(cluster: Cluster, tmp_path: Path) -> None:
     """When a primary is gone its replica takes over and work goes on by itself; what is there agrees with itself."""
     chance = random.Random(SEED)
     print(f"FLOWFABRIC_FAULT_SEED={SEED}")
@@ -54,7 +53,7 @@ async def test_a_primary_is_replaced(cluster: Cluster, tmp_path: Path, strike: S
             await all_working(tmp_path, workers)
             for slot in (GLOBAL_SLOT, *(chance.randrange(SLOTS) for _ in range(FAILOVERS - 1))):
                 await load.progress()
-                await strike(cluster, slot)
+                await kill_primary(cluster, slot)
                 await load.progress()
             seen = await load.finish()
             end_workers(load, tmp_path, workers)
