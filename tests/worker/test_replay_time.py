@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from flowfabric import App, Context, SignalTimeout, distinct
+from flowfabric import App, Context, SignalTimeout, SyncContext, distinct
 from flowfabric.worker.replay.sequencer import Sequencer
 
 app = App("replayed")
@@ -35,7 +35,21 @@ async def call_back(ctx, name):
     await (await ctx.callback(name, timeout=60)).wait()
 
 
+def fail_once(ctx, name) -> None:
+    if ctx.attempt == int(name):
+        raise ConnectionError
+
+
+async def clean_up(ctx, name):
+    try:
+        await ctx.step(name, fail_once, ctx, name)
+    except Exception:
+        await ctx.step(f"apologise {name}", work)
+        raise
+
+
 WAYS = {
+    "cleanup of a failed attempt": clean_up,
     "inbox": lambda ctx, name: ctx.inbox("user").get(timeout=60),
     "signal": lambda ctx, name: ctx.wait_for_signal(name, timeout=60),
     "links": lambda ctx, name: ctx.wait_for_signal(
@@ -51,7 +65,7 @@ WAYS = {
 }
 
 
-@app.task
+@app.task(retries=3)
 async def chat(ctx: Context, way: str) -> None:
     for number in range(3):
         await asyncio.gather(ctx.step(f"a {number}", work), ctx.step(f"b {number}", work))
@@ -60,8 +74,20 @@ async def chat(ctx: Context, way: str) -> None:
     await ctx.sleep("end", 60)
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_a_task_with_branches(ff, monkeypatch, way) -> None:
+@app.task(retries=3)
+def plain_chat(ctx: SyncContext, way: str) -> None:
+    for name in "012":
+        with suppress(SignalTimeout):
+            ctx.inbox("user").get(timeout=60)
+        try:
+            ctx.step(name, fail_once, ctx, name)
+        except Exception:
+            ctx.step(f"apologise {name}", str)
+            raise
+
+
+@pytest.mark.parametrize("way", [*WAYS, "plain"])
+def test_no_request_is_awaited_in_vain(ff, monkeypatch, way) -> None:
     in_vain_s = []
 
     async def wait(self, seconds, is_woken_within=Sequencer._is_woken_within):
@@ -70,7 +96,7 @@ def test_a_task_with_branches(ff, monkeypatch, way) -> None:
         return is_woken
 
     monkeypatch.setattr(Sequencer, "_is_woken_within", wait)
-    run = ff.submit(chat, way=way)
+    run = ff.submit(chat if way in WAYS else plain_chat, way=way)
     ff.advance(seconds=30)
     run.signal("user", "hello")
     ff.advance(hours=1)

@@ -17,8 +17,8 @@ The rule:
 5. **A failure that ends the attempt is forgotten**, with the timeouts and cancels that followed it. The next attempt
    tries again.
 
-`sequencer` carries out 1 to 4, with `writes`, and `failures` 5. `timers` and `interception` make events of timers,
-with `cancel_scopes` for AnyIO.
+`sequencer` carries out 1 to 4, with `turns` and `writes`, and `failures` 5. `timers` and `interception` make events of
+timers, with `cancel_scopes` for AnyIO.
 `late_cancels` lets a stored result arrive before a cancel. `open_waits` suspends a handler that runs no step, and
 `outside_steps` warns of other work that this cuts off. `first` is `ctx.first`. `frames` keeps a stream from
 repeating itself. `by_input` names the steps of frameworks that begin them in any order. `detours` keeps

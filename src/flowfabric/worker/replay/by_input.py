@@ -19,7 +19,7 @@ from flowfabric.deadlines import drop_error, within
 from flowfabric.worker.attempt import CURRENT, Attempt
 from flowfabric.worker.changed_steps import unique_name
 from flowfabric.worker.journal import StoredJournal
-from flowfabric.worker.replay.sequencer import PATIENCE_MAX_S
+from flowfabric.worker.replay.turns import PATIENCE_MAX_S
 from flowfabric.worker.steps import steps_of
 from flowfabric.worker.task_output import TaskLog
 

@@ -13,7 +13,8 @@ from weakref import WeakSet
 from flowfabric.contract.step import StepInfo
 from flowfabric.deadlines import shield_from_scopes
 from flowfabric.worker.replay.first import is_in_branch
-from flowfabric.worker.replay.sequencer import Sequencer, stored_turn
+from flowfabric.worker.replay.sequencer import Sequencer
+from flowfabric.worker.replay.turns import stored_turn
 
 CANCELS_WITHIN_S: Final = 1.0
 """How much later than before a handler may cancel the same step again."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import heapq
 import sys
-from bisect import bisect_right
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
@@ -18,14 +17,24 @@ from itertools import count, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from flowfabric.contract.relations import called_by
-from flowfabric.contract.step import StepDone, StepInfo
+from flowfabric.contract.step import StepDone
 from flowfabric.deadlines import cancels_of
 from flowfabric.worker.branches import start_aside
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.leases import DRAINING
 from flowfabric.worker.replay.timers import Site, Timer, TimerId, Timers, entry_of, timers_in
+from flowfabric.worker.replay.turns import (
+    NEW,
+    PATIENCE_MAX_S,
+    PATIENCE_MIN_S,
+    Expectation,
+    Turn,
+    expect_steps,
+    find_patience_s,
+    stored_turn,
+)
 from flowfabric.worker.replay.writes import Write, pop_batch
-from flowfabric.worker.step_records import is_budget_question, is_given_up, is_requested
+from flowfabric.worker.step_records import is_budget_question, is_given_up
 
 if TYPE_CHECKING:
     from flowfabric.worker.steps import Steps
@@ -37,32 +46,13 @@ ENDING_ROUNDS: Final = 2
 """Rounds in which a branch that only awaits its step ends, as under `gather`."""
 THREADS_ACT_WITHIN_S: Final = 0.02
 """Time between two turns for the threads of a plain function, which the event loop does not see."""
-PATIENCE_MIN_S: Final = 0.01
-PATIENCE_MAX_S: Final = 2.0
-PATIENCE_FACTOR: Final = 3
-"""A branch may take this many times as long as before to request a stored event."""
 DRAIN_FLUSH_S: Final = 8.0
 """A release that overtakes a step's write has the step run again. A stopping worker gives its reports 10 s."""
 CALL_ROUNDS_MAX: Final = 20
 """Instant calls in a row that a turn waits for. A handler may make them until it gets that very turn."""
 
-Turn = tuple[int, ...]
-"""Lower turns come first: stored events begin with 0, arrivals with 1."""
-NEW: Final[Turn] = (2,)
-LAST: Final[Turn] = (3,)
-"""Comes when every branch of the handler blocks."""
 Value = TypeVar("Value")
 _IS_INSTANT: Final = ContextVar("flowfabric_is_instant", default=False)
-
-
-def stored_turn(step: StepInfo) -> Turn:
-    """Return the turn of a stored event."""
-    return (0, step.turn or step.number)
-
-
-def arrival_turn(at_ms: int) -> Turn:
-    """Return the turn of an answer or an expiry that is not stored as a step yet."""
-    return (1, at_ms)
 
 
 class _Waiter(NamedTuple):
@@ -76,11 +66,6 @@ class _Waiter(NamedTuple):
     is_call: bool
 
 
-class _Expectation(NamedTuple):
-    turn: Turn
-    patience_s: float
-
-
 class Sequencer:
     """The events of one start of a handler. Belongs to the worker's event loop."""
 
@@ -89,7 +74,7 @@ class Sequencer:
         self._run: Final = steps.run
         self._journal: Final = steps.journal
         self._is_loaded: bool = False
-        self._expected: OrderedDict[str | TimerId, _Expectation] = OrderedDict()
+        self._expected: OrderedDict[str | TimerId, Expectation] = OrderedDict()
         """Stored events that the handler has not requested, in order."""
         self._has_arrivals: bool = False
         self._waiters: list[_Waiter] = []
@@ -136,25 +121,12 @@ class Sequencer:
         if self._is_loaded:
             return kept
         self._is_loaded = True
-        ends = sorted(step.finished_at_ms for step in kept.steps.values())
-        expected: dict[str | TimerId, _Expectation] = {}
-        skipped = kept.find_inside_finished() | kept.passed_over
-        for name, step in kept.steps.items():
-            if name in skipped or kept.first_end_of(name) is not step:
-                continue
-            waitpoint = kept.waitpoints.get(name)
-            if waitpoint is not None and called_by(name) in kept.steps:
-                continue  # the wait for a call, whose result is requested instead
-            began_ms = step.started_at_ms or (waitpoint.created_at_ms if waitpoint is not None else 0)
-            before = bisect_right(ends, began_ms)
-            pause_s = (began_ms - ends[before - 1]) / 1_000 if before else 0.0
-            patience_s = PATIENCE_MIN_S + PATIENCE_FACTOR * pause_s if is_requested(step) else 0.0
-            expected[name] = _Expectation(stored_turn(step), patience_s)
+        expected = expect_steps(kept)
         for entry in kept.timers:
             for position, timer_id in enumerate(timers_in(entry)):
                 turn = (0, stored_turn(entry)[1] - 1, position)  # just before the rest of the entry's turn
                 self._stored_timers[timer_id] = (turn, entry.name)
-                expected[timer_id] = _Expectation(turn, PATIENCE_MIN_S)
+                expected[timer_id] = Expectation(turn, PATIENCE_MIN_S)
         self._expected.update(sorted(expected.items(), key=lambda each: each[1].turn))
         self._has_arrivals = any(
             key not in expected and (each.signals or each.expires_at_ms is not None)
@@ -455,7 +427,9 @@ class Sequencer:
         turn = waiter.turn if waiter is not None else NEW
         missing = dict(takewhile(lambda each: each[1].turn <= turn, self._expected.items()))
         if missing and not self._is_sequential and not self._calls:
-            patience_s = min(PATIENCE_MAX_S, max(each.patience_s for each in missing.values()))
+            is_own = waiter is not None and (waiter.is_own or self._run.own_task is None)
+            is_alone = is_own and not self._run.is_branched
+            patience_s = find_patience_s(missing.values(), is_alone=is_alone)
             began = self._run.loop.time()
             is_woken = await self._is_woken_within(patience_s)
             self._idle_s += self._run.loop.time() - began

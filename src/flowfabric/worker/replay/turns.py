@@ -1,0 +1,69 @@
+"""The turns of events, and the time that a replay waits for the request of a stored one."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from flowfabric.contract.relations import called_by
+from flowfabric.contract.step import StepInfo
+from flowfabric.worker.journal import StoredJournal
+from flowfabric.worker.replay.timers import TimerId
+from flowfabric.worker.step_records import is_budget_question, is_requested
+
+PATIENCE_MIN_S: Final = 0.01
+PATIENCE_MAX_S: Final = 2.0
+PATIENCE_FACTOR: Final = 3
+"""A branch may take this many times as long as before to request a stored event."""
+
+Turn = tuple[int, ...]
+"""Lower turns come first: stored events begin with 0, arrivals with 1."""
+NEW: Final[Turn] = (2,)
+LAST: Final[Turn] = (3,)
+"""Comes when every branch of the handler blocks."""
+
+
+def stored_turn(step: StepInfo) -> Turn:
+    """Return the turn of a stored event."""
+    return (0, step.turn or step.number)
+
+
+def arrival_turn(at_ms: int) -> Turn:
+    """Return the turn of an answer or an expiry that is not stored as a step yet."""
+    return (1, at_ms)
+
+
+class Expectation(NamedTuple):
+    """A stored event that the handler has not requested."""
+
+    turn: Turn
+    patience_s: float
+    is_optional: bool = False
+    """Unchanged code may pass it by, and then does so at every start."""
+
+
+def expect_steps(kept: StoredJournal) -> dict[str | TimerId, Expectation]:
+    """Return the stored events by name, without timers."""
+    ends = sorted(step.finished_at_ms for step in kept.steps.values())
+    expected: dict[str | TimerId, Expectation] = {}
+    skipped = kept.find_inside_finished() | kept.passed_over
+    for name, step in kept.steps.items():
+        if name in skipped or kept.first_end_of(name) is not step:
+            continue
+        waitpoint = kept.waitpoints.get(name)
+        if waitpoint is not None and called_by(name) in kept.steps:
+            continue  # the wait for a call, whose result is requested instead
+        began_ms = step.started_at_ms or (waitpoint.created_at_ms if waitpoint is not None else 0)
+        before = bisect_right(ends, began_ms)
+        pause_s = (began_ms - ends[before - 1]) / 1_000 if before else 0.0
+        patience_s = PATIENCE_MIN_S + PATIENCE_FACTOR * pause_s if is_requested(step) else 0.0
+        is_optional = name in kept.after_failures or is_budget_question(name)
+        expected[name] = Expectation(stored_turn(step), patience_s, is_optional)
+    return expected
+
+
+def find_patience_s(missing: Iterable[Expectation], *, is_alone: bool) -> float:
+    """Return how long to wait for these requests. `is_alone`: the handler is blocked, and has no known branch."""
+    awaited = (each for each in missing if not (is_alone and each.is_optional))
+    return min(PATIENCE_MAX_S, max((each.patience_s for each in awaited), default=0.0))
