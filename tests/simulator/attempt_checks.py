@@ -136,10 +136,9 @@ def check_tries(outcome: Outcome, history: History) -> None:
     """The next try of a step waits for its backoff, also over a suspension."""
     starts = (note for note in history.notes["start"] if not note.is_past)
     attempts = {(note.run, note.epoch): (note.attempt, note.life) for note in starts}
-    for failed in (
-        history.notes["try_fails"] if outcome.is_clock_steady and not history.had(*BLURRING) else ()
-    ):
-        if failed.backoff and outcome.is_one_story(failed.run):
+    for failed in history.notes["try_fails"] if outcome.is_clock_steady else ():
+        is_blurred = history.had(*BLURRING, since=failed.t - LEASE_TTL_S, until=failed.t + failed.backoff)
+        if failed.backoff and not is_blurred and outcome.is_one_story(failed.run):
             for note in history.notes["begin"]:
                 is_next = (note.run, note.name) == (failed.run, failed.name) and note.t > failed.t
                 is_early = is_next and note.t < failed.t + failed.backoff - CLOCKS_APART_MS / 1_000

@@ -58,7 +58,7 @@ def expect_steps(kept: StoredJournal) -> dict[str | TimerId, Expectation]:
         before = bisect_right(ends, began_ms)
         pause_s = (began_ms - ends[before - 1]) / 1_000 if before else 0.0
         patience_s = PATIENCE_MIN_S + PATIENCE_FACTOR * pause_s if is_requested(step) else 0.0
-        is_optional = name in kept.after_failures or is_budget_question(name)
+        is_optional = is_budget_question(name) or name in kept.after_failures
         expected[name] = Expectation(stored_turn(step), patience_s, is_optional)
     return expected
 
