@@ -429,7 +429,7 @@ class Sequencer:
         if missing and not self._is_sequential and not self._calls:
             is_own = waiter is not None and (waiter.is_own or self._run.own_task is None)
             is_alone = is_own and not self._run.is_branched
-            patience_s = find_patience_s(missing.values(), is_alone=is_alone)
+            patience_s = find_patience_s(await self.load(), missing, is_alone=is_alone)
             began = self._run.loop.time()
             is_woken = await self._is_woken_within(patience_s)
             self._idle_s += self._run.loop.time() - began

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from flowfabric.contract.relations import called_by
@@ -39,8 +39,6 @@ class Expectation(NamedTuple):
 
     turn: Turn
     patience_s: float
-    is_optional: bool = False
-    """Unchanged code may pass it by, and then does so at every start."""
 
 
 def expect_steps(kept: StoredJournal) -> dict[str | TimerId, Expectation]:
@@ -58,12 +56,18 @@ def expect_steps(kept: StoredJournal) -> dict[str | TimerId, Expectation]:
         before = bisect_right(ends, began_ms)
         pause_s = (began_ms - ends[before - 1]) / 1_000 if before else 0.0
         patience_s = PATIENCE_MIN_S + PATIENCE_FACTOR * pause_s if is_requested(step) else 0.0
-        is_optional = is_budget_question(name) or name in kept.after_failures
-        expected[name] = Expectation(stored_turn(step), patience_s, is_optional)
+        expected[name] = Expectation(stored_turn(step), patience_s)
     return expected
 
 
-def find_patience_s(missing: Iterable[Expectation], *, is_alone: bool) -> float:
+def find_patience_s(
+    kept: StoredJournal, missing: Mapping[str | TimerId, Expectation], *, is_alone: bool
+) -> float:
     """Return how long to wait for these requests. `is_alone`: the handler is blocked, and has no known branch."""
-    awaited = (each for each in missing if not (is_alone and each.is_optional))
+    awaited = (each for name, each in missing.items() if not (is_alone and _is_optional(kept, name)))
     return min(PATIENCE_MAX_S, max((each.patience_s for each in awaited), default=0.0))
+
+
+def _is_optional(kept: StoredJournal, name: str | TimerId) -> bool:
+    """Say whether unchanged code may pass an event by. It then does so at every start."""
+    return isinstance(name, str) and (is_budget_question(name) or name in kept.after_failures)
