@@ -27,6 +27,7 @@ from tests.simulator.loop import Loop
 from tests.simulator.losses import find_changed_partitions
 
 NEVER = float("inf")
+HARMLESS_FAULTS = ("lost_wakeups", "wrong_worker_clock", "new_key", "hiccups")
 
 
 @dataclass(frozen=True)
@@ -85,6 +86,9 @@ class Outcome:
         self.spenders: dict[str, dict[str, Any]] = defaultdict(dict)
         """The usage of each namespace's budget, in each way of listing it."""
         self.is_clock_steady = not history.had(*CLOCK_FAULTS)
+        has_faults = any(fault.name not in HARMLESS_FAULTS for fault in history.faults)
+        self.is_calm = not (has_faults or history.notes["marks_dead"])
+        """No fault and no operator has taken a lease away."""
         self.has_own_clock = has_own_clock
         self.is_lease_time_exact = self.is_clock_steady and not has_own_clock
         self.has_all_writes = not history.had("failover")
@@ -131,6 +135,8 @@ class Outcome:
 
     def has_undone_in_one_go(self, run: str) -> bool:
         """Whether a run and its undoings are known to have lost no lease and no write."""
+        if self.is_calm:
+            return True
         undoings = [each for each in self.runs.values() if each.info.tags.get(UNDOES_TAG) == run]
         is_known = run in self.runs and self.has_all_writes and self.knows_its_steps(run)
         return is_known and not any(each.lost_epochs for each in (self.runs[run], *undoings))

@@ -60,12 +60,13 @@ def check_logs(outcome: Outcome, history: History) -> None:
     delayed = {command.execution_id for command in pauses}
     for run_id, run in outcome.runs.items():
         last = run.attempts[-1].attempt_index if run.attempts else 0
-        is_plain = history.counts[run_id, "note returns"] and run_id not in delayed and not run.lost_epochs
+        is_plain = history.counts[run_id, "note returns"] and run_id not in delayed
+        is_plain = is_plain and (outcome.is_calm or not run.lost_epochs)
         is_own_end = run.state == "completed" and BY_OPERATOR not in str(run.result)
         if is_own_end and logged[run_id, last] and is_plain and outcome.is_one_story(run_id):
             stored = [line.text for line in run.lines if line.attempt_index == last and line.level == "info"]
             # One branch may get something new before another one has repeated its lines.
-            as_counted = set if history.counts[run_id, "note limits"] else sorted
+            as_counted = set if history.counts[run_id, "note limits"] and not outcome.is_calm else sorted
             if as_counted(stored) != as_counted(logged[run_id, last]):
                 history.violate("the log is not the task's", (stored, logged[run_id, last]), run_id)
 

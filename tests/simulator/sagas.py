@@ -422,10 +422,9 @@ def check_releases(outcome: Any, history: History) -> None:
 
     for top, ids in _sagas(outcome, history):
         booked = {note.booking for note in history.notes["booked"] if note.run in ids}
-        is_calm = (
-            all(map(outcome.has_undone_in_one_go, ids))
-            and not history.counts[top.info.execution_id, "note interrupts"]
-        )
+        is_calm = (not history.faults or all(map(outcome.has_undone_in_one_go, ids))) and not history.counts[
+            top.info.execution_id, "note interrupts"
+        ]
         # A rerun from the middle of a loop changes the numbers of its undo functions.
         is_calm &= not any(
             each.execution_id in ids and each.from_step and history.counts[each.execution_id, "note loops"]
