@@ -31,6 +31,7 @@ from flowfabric.worker.undone import (
     UndoRecord,
     find_undone,
     life_of,
+    read_left,
     read_undoers,
     undone_name,
     with_outer,
@@ -54,12 +55,15 @@ async def find_first_undone_life(
     first = next((life for life, steps in lives.items() if find_undone(steps, undone, life)), 0)
     lives[0] = journal.steps
     calls = [await _find_calls_left(run.reads, journal, each, undone) for each in unfinished]
+    last, is_last_unfinished = undoings[-1], undoings[-1] in unfinished
+    unstored = await read_left(run.reads, last, undone) if is_last_unfinished else ()
+    unstored = [name for name in unstored if _keeps(journal, name, last)]
     for life, steps in lives.items() if unfinished else ():
         again = find_undone(steps, undone, life)
         _check_whole_names(steps, undone, life)
-        _check_outer_steps(steps, again, life)
-        if first and not 0 < life <= first and unfinished[-1] is undoings[-1]:
-            _check_may_drop(steps, set(again), life, calls[-1])
+        _check_outer_steps(steps, again, life, unstored)
+        if first and not 0 < life <= first and is_last_unfinished:
+            _check_may_drop(steps, set(again), life, [*calls[-1], *unstored])
     name = next((each.removesuffix(NOT_KEPT) for each in undone if each.endswith(NOT_KEPT)), None)
     if latest and name is not None:
         TaskLog(run).warning(
@@ -74,7 +78,9 @@ async def _find_calls_left(
 ) -> list[str]:
     """Name the calls that a rerun keeps and that an undoing has not finished. Fail if it has undone a part of one."""
     undoers = await read_undoers(stores, undoing)
-    left = [each for each in undoers if not each.is_recorded(undone) and _keeps(journal, each)]
+    left = [
+        each for each in undoers if not each.is_recorded(undone) and _keeps(journal, each.call, each.info)
+    ]
     for undoer in left:
         if await _has_undone_any(stores, undoer):
             raise _undone_in_part(undoer.call)
@@ -107,21 +113,25 @@ def _check_whole_names(steps: Sequence[StepInfo], undone: Mapping[str, UndoRecor
             raise _undone_in_part(name)
 
 
-def _check_outer_steps(steps: Sequence[StepInfo], again: Sequence[str], life: int) -> None:
+def _check_outer_steps(
+    steps: Sequence[StepInfo], again: Sequence[str], life: int, unstored: Container[str]
+) -> None:
     """Fail if a step would run again for an undone one inside of it, and its own function has not succeeded."""
     by_name = {step.name: step for step in steps}
     left = {undone_by(name)[1] for name in by_name.keys() - again if name.startswith(TO_UNDO)}
     for name in with_outer(again, by_name)[len(again) :]:
-        if short_name(name) in left:
+        if short_name(name) in left or undone_name(short_name(name), life) in unstored:
             raise _undone_in_part(undone_name(name, life))
 
 
-def _check_may_drop(steps: Sequence[StepInfo], done: Container[str], life: int, calls: Sequence[str]) -> None:
-    """Fail if a life that the rerun drops has a registration that is not undone, or one of these calls."""
+def _check_may_drop(
+    steps: Sequence[StepInfo], done: Container[str], life: int, others: Sequence[str]
+) -> None:
+    """Fail if a life that the rerun drops has a registration that is not undone, or one of the other deeds."""
     left = [
         undone_by(step.name)[1] for step in steps if step.name.startswith(TO_UNDO) and step.name not in done
     ]
-    if left := left or [name for name in calls if life_of(name) == life and not name.endswith(NOT_KEPT)]:
+    if left := left or [name for name in others if life_of(name) == life and not name.endswith(NOT_KEPT)]:
         raise PermanentError(
             f"{left[0]!r} is not undone, and the rerun would do it again: it goes back to before the run began anew. "
             "The undoing begins again. Rerun this run when that has succeeded",
@@ -137,12 +147,12 @@ def _has_gone_on(run: Attempt, journal: Journal, undoing: ExecutionInfo) -> bool
     )
 
 
-def _keeps(journal: Journal, undoer: Undoer) -> bool:
-    """Say whether a rerun keeps a call. A rerun from a step makes all calls anew that come after it."""
-    names = (undoer.call, name_came(undoer.call))
-    is_before = any(step.name in names for step in journal.steps)
-    is_of_earlier_life = 0 < life_of(undoer.call) <= journal.earlier
-    return is_before or is_of_earlier_life or journal.calls_since_ms <= undoer.info.created_at_ms
+def _keeps(journal: Journal, name: str, undoer: ExecutionInfo) -> bool:
+    """Say whether a rerun keeps a step or call. A rerun from a step makes all anew that come after it."""
+    names = {name, name_came(name)}
+    is_before = any(names & {step.name, short_name(step.name)} for step in journal.steps)
+    is_of_earlier_life = 0 < life_of(name) <= journal.earlier
+    return is_before or is_of_earlier_life or journal.calls_since_ms <= undoer.created_at_ms
 
 
 async def _has_undone_any(stores: Stores, undoer: Undoer) -> bool:

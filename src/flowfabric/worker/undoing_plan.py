@@ -30,7 +30,7 @@ from flowfabric.worker.steps import steps_of
 from flowfabric.worker.task import AnyTask
 from flowfabric.worker.task_output import TaskLog
 from flowfabric.worker.undoing_called import Call
-from flowfabric.worker.undone import UndoRecord, undone_name
+from flowfabric.worker.undone import LEFT, UndoRecord, undone_name
 
 ATTEMPTS_MAX: Final = 10
 """Earlier attempts that are replayed to find local functions."""
@@ -54,6 +54,8 @@ class Undoable(msgspec.Struct, frozen=True):
     """Its stored registration, or else its step."""
     is_inner: bool = False
     """It was registered inside of a step."""
+    is_unstored: bool = False
+    """Only the handler knows it."""
 
     def is_covered_by(self, former: UndoRecord | None, attempt_index: int) -> bool:
         """Say whether another undoing has undone it: a rerun may end before it has done anything again."""
@@ -108,9 +110,10 @@ async def read_plan(
     run: Attempt, task: AnyTask, ended: ExecutionSnapshot, undone: Mapping[str, UndoRecord]
 ) -> Plan:
     steps = steps_of(run)
-    is_all_kept = ALL_KEPT in (await steps.sequencer.load()).steps
-    steps.sequencer.skip(ALL_KEPT)  # any start may store it, also after some deeds are undone
-    found = await _own_deeds(run, task, ended, undone, is_all_kept=is_all_kept)
+    entries = (await steps.sequencer.load()).steps
+    for name in (ALL_KEPT, *(each for each in entries if each.endswith(LEFT))):
+        steps.sequencer.skip(name)  # any start may store it, also after some deeds are undone
+    found = await _own_deeds(run, task, ended, undone, is_all_kept=ALL_KEPT in entries)
     if not (found.missed or found.knows_more):
         await steps.note(ALL_KEPT, "")
     return found
@@ -207,6 +210,7 @@ def _add(
         is_done = (step is not None and step.outcome == "done") or past.has_succeeded_late(undo.name)
         if is_done or not past.missed or not stretch.kept.to_undo:  # else new code would undo work never done
             place = max(place, stretch.place_of(step))
-            found.append(Undoable(name, place, undo, call=stretch.name_call(undo.name, key[0]), entry=step))
+            call = stretch.name_call(undo.name, key[0])
+            found.append(Undoable(name, place, undo, call=call, entry=step, is_unstored=True))
             knows_more = True
     return knows_more

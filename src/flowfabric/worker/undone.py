@@ -33,6 +33,8 @@ from flowfabric.worker.step_records import failed_names, name_came, tried_name, 
 
 NOT_KEPT: Final = " [earlier]"
 """Ends the name of a call from before its run began anew, if the steps of that time are not kept."""
+LEFT: Final = ": not undone"
+"""Ends the note of an undoing about a function that has failed, if the run has not stored its registration."""
 _OF_A_LIFE: Final = re.compile(r"(.*)( \[\d+\])( \(\d+\))?", re.DOTALL)
 
 
@@ -101,6 +103,18 @@ def _forms_of(name: str) -> tuple[str, ...]:
         return name, short_name(name)
     step, life = found[1] + (found[3] or ""), found[2]
     return name, short_name(name), step + life, short_name(step) + life
+
+
+def name_left(name: str) -> str:
+    """Return the name of the note about an undoing's step that has failed."""
+    return _forms_of(name)[-1] + LEFT
+
+
+async def read_left(stores: Stores, undoing: ExecutionInfo, undone: Mapping[str, UndoRecord]) -> list[str]:
+    """Return the short names of the steps that an undoing has noted as failed, and has not undone since."""
+    steps = (await stores.step.list(StepList(execution_id=undoing.execution_id, payloads=False))).steps
+    names = (step.name.removesuffix(LEFT) for step in steps if step.is_note and step.name.endswith(LEFT))
+    return [name for name in names if name not in undone or undone[name].undoing_id != undoing.execution_id]
 
 
 def _decode_undo(step: StepInfo, undoing_id: ExecutionId) -> UndoRecord:

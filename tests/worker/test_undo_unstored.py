@@ -1,0 +1,74 @@
+"""Undo functions that only a replay finds: the run ended before their registration, or had no room for it."""
+
+from __future__ import annotations
+
+import pytest
+
+from flowfabric import App, Context
+from flowfabric.contract import limits
+from flowfabric.worker import kept_undos
+from tests.worker.travel import book, both, broken, happened, release, undone
+
+app = App("unstored")
+
+
+@pytest.fixture
+def flowfabric_app(monkeypatch) -> App:
+    monkeypatch.setattr(kept_undos, "COUNT_MAX", 0)
+    happened.clear()
+    broken.clear()
+    return app
+
+
+@app.task
+async def journey(ctx: Context, lives: list[str], name: str) -> None:
+    async def package() -> None:
+        if lives[0] == "around":
+            await both(ctx, "hotel")
+        await book("flight")
+
+    if lives[0] == "hotel":
+        await both(ctx, "hotel")
+    elif lives[0] != "nothing":
+        await ctx.step(name, package)
+        await ctx.undo(name, release, "flight")
+    if lives[1:]:
+        await ctx.begin_anew(lives=lives[1:], name=name)
+    await ctx.wait_for_signal("confirmed")
+
+
+async def without_hotel(ff, lives: str, name: str = "flight"):
+    run = ff.client.run((await ff.submit(journey, lives.split(), name)).id)
+    await ff.advance(seconds=1)
+    broken.add("flight")
+    await run.cancel()
+    await ff.advance(seconds=1)
+    assert undone() == ["release hotel"]
+    return run
+
+
+@pytest.mark.parametrize("name", ["flight", "f" * (limits.WAITPOINT_KEY_BYTES_MAX - 16)], ids=len)
+@pytest.mark.parametrize("lives", ["hotel flight", "hotel flight nothing", "around", "around nothing"])
+async def test_a_rerun_repeats_no_step_whose_function_has_failed(ff, lives: str, name: str) -> None:
+    run = await without_hotel(ff, lives, name)
+    broken.clear()
+    await run.rerun()
+    await ff.advance(seconds=1)
+    assert happened == ["release flight"] and (await run.describe()).failure.category == "not_undone"
+    await run.rerun()
+    await ff.advance(seconds=1)
+    assert happened[1:] == ["book hotel", "book flight"]
+
+
+async def test_a_rerun_that_keeps_the_step_goes_on(ff) -> None:
+    run = await without_hotel(ff, "flight hotel nothing")
+    await run.rerun()
+    await ff.advance(seconds=1)
+    assert happened == ["book hotel"]
+
+
+async def test_a_rerun_from_the_step_leaves_it(ff) -> None:
+    run = await without_hotel(ff, "hotel flight")
+    await run.rerun(from_step="flight")
+    await ff.advance(seconds=1)
+    assert happened == ["book hotel", "book flight"]
