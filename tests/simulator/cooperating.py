@@ -18,7 +18,8 @@ COOPERATING = ("shield", "generate", "handshake", "pipeline", "hedge", "window",
 
 
 def _step(item: Item, suffix: object, seconds: int = 0) -> Item:
-    return {"do": "step", "name": f"{item['name']}.{suffix}", "seconds": seconds}
+    step = {"do": "step", "name": f"{item['name']}.{suffix}", "seconds": seconds}
+    return step | ({"may_be_cut": 1} if "may_be_cut" in item else {})
 
 
 class Cooperating(Branching):
@@ -26,7 +27,7 @@ class Cooperating(Branching):
 
     def cleanup_of(self, item: Item) -> Item:
         """Return the step of a `finally` block. One that the task itself may cut off can run at any time."""
-        return _step(item, "tidying") | {"may_be_cut": 1} if "may_be_cut" in item else _step(item, "cleanup")
+        return _step(item, "tidying" if "may_be_cut" in item else "cleanup")
 
     async def do_try(self, item: Item) -> Any:
         """Go on if steps of the item have failed."""

@@ -13,8 +13,8 @@ from typing import Any, ClassVar, NamedTuple
 
 from tests.simulator.loop import PROCESS, now
 
-HARMLESS = ("_GatheringFuture", "unexpected connection_lost() call")
-"""asyncpg logs the second one when a connect is cancelled."""
+HARMLESS = ("_GatheringFuture", "unexpected connection_lost() call", "Await a cancelled branch")
+"""asyncpg logs the second one when a connect is cancelled. `do_background` earns the third."""
 CRASHES = ("crashed", "could not be written", "never retrieved", "Exception in callback")
 """Words of log lines that no fault excuses."""
 

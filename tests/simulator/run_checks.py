@@ -158,6 +158,9 @@ def check_step_counts(outcome: Outcome, history: History) -> None:
     """A worker sends the number of steps only with new names. Valkey and Postgres rely on that."""
     stored: dict[tuple[str, str], Any] = {}
     anew = {each.execution_id for each in history.requested("step.restart")}
+    answered = {id(call.command) for call in history.called("step.store")}
+    unanswered = (each for each in history.requested("step.store") if id(each) not in answered)
+    maybe_forgotten = {(each.execution_id, name) for each in unanswered for name in each.forget}
     first_calls = {id(call.command): call for call in reversed([*history.called("step.store")]) if call.is_ok}
     for call in (
         each for each in history.called("step.store") if first_calls.get(id(each.command), each) is each
@@ -169,6 +172,7 @@ def check_step_counts(outcome: Outcome, history: History) -> None:
         is_in_order = outcome.epoch_at(run, call.ended) <= command.fence.lease_epoch
         for step in command.steps if call.is_ok and is_in_order else ():
             is_again = not _is_copy(stored.setdefault((run, step.name), command), command)
+            is_again &= (run, step.name) not in maybe_forgotten
             if is_again and command.after is not None and run not in anew and outcome.is_one_story(run):
                 history.violate("a stored name is sent as a new one", command, run)
 

@@ -443,7 +443,12 @@ def check_paid_twice(outcome: Any, history: History) -> None:
     tried_at = {note.booking: note.t for note in reversed(history.notes["releasing"])}
     for top, ids in _sagas(outcome, history):
         last: dict[str, str] = {}
-        for note in (each for each in history.notes["booked"] if each.run in ids):
+        # A frozen worker notes its booking late.
+        for note in (
+            each
+            for each in history.notes["booked"]
+            if each.run in ids and each.t <= tried_at.get(each.booking, math.inf)
+        ):
             place = note.booking.split()[1]
             before, last[place] = last.get(place, note.booking), note.booking
             above = {each.info.execution_id for each in outcome.lineage(before.split()[0]) if each is not top}

@@ -100,6 +100,16 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
             is_excused = is_stuck or event.lease_id in overtaken or worker in gone | history.silenced
             at = outcome.seconds(event.at_ms) if outcome.is_clock_steady else 0
             is_excused |= history.had("lossy_network", since=at - LEASE_TTL_S - 2)
+            if (
+                run_id,
+                event.lease_epoch,
+            ) not in started:  # no server may have been there to repeat its claim
+                due_at = LEASE_TTL_S + min(
+                    outcome.seconds(each.at_ms)
+                    for each in run.lease_events
+                    if each.lease_id == event.lease_id
+                )
+                is_excused |= history.had("kill_server", since=due_at, until=due_at)
             if event.reason == "lease_expired" and not is_excused:
                 history.violate("a lease runs out without a cause", event, run_id)
             elif event.reason == STOPPED and event.name.value == "released" and run_id not in refused:
@@ -138,20 +148,19 @@ def check_paid_work(outcome: Outcome, history: History) -> None:
 
 def check_repeated_steps(outcome: Outcome, history: History) -> None:
     """A step that has not failed begins again only after a lost lease, or if it did not fit into a drain."""
-    worked = {(note.run, note.name, note.began): note.t for note in history.notes["worked"]}
-    succeeded = {(note.run, note.name, note.t) for note in history.notes["did"]}
+    worked = {(note.run, note.name, note.number): note.t for note in history.notes["worked"]}
+    succeeded = {(note.run, note.name, note.number) for note in history.notes["did"]}
     interrupted = {each.execution_id for each in history.requested("execution.fail") if not each.fence}
     interrupted |= {note.run for note in history.notes["cuts"]}
     latest: dict[tuple[str, str], Any] = {}
     for note in history.notes["begin"]:
         step, run = (note.run, note.name), outcome.runs.get(note.run)
         was, latest[step] = latest.get(step), note
-        if not was or not run or was.may_be_cut or was.epoch in run.lost_epochs or note.run in interrupted:
+        if not was or not run or was.may_be_cut or note.run in interrupted:
             continue
-        ended_at = worked.get((*step, was.t))
-        if (ended_at is not None and (*step, ended_at) not in succeeded) or not outcome.is_one_story(
-            note.run
-        ):
+        ended_at = worked.get((*step, was.number))
+        has_failed = ended_at is not None and (*step, was.number) not in succeeded
+        if has_failed or min(was.epoch, note.epoch) in run.lost_epochs or not outcome.is_one_story(note.run):
             continue
         is_drained = any(
             (each.lease_epoch, each.reason) == (was.epoch, DRAINING) for each in run.lease_events

@@ -105,11 +105,11 @@ async def effect(run: str, item: Item, epoch: int, names: list[str]) -> str:
     history, name = History.current, item["name"]
     number, began = history.count(run, name), now()
     may_be_cut = "may_be_cut" in item or item.get("timeout")
-    history.note("begin", run, name=name, epoch=epoch, names=names, may_be_cut=may_be_cut)
+    history.note("begin", run, name=name, epoch=epoch, names=names, may_be_cut=may_be_cut, number=number)
     if "key" in item:
         history.note("keyed", run, name=name, epoch=epoch, key=item["key"], life=item["life"])
     await pause(item["seconds"])
-    history.note("worked", run, name=name, began=began)
+    history.note("worked", run, name=name, began=began, number=number)
     if "is_refused" in item:
         raise PermanentError("it cannot be done")
     if number <= item.get("failures", 0):
@@ -119,7 +119,7 @@ async def effect(run: str, item: Item, epoch: int, names: list[str]) -> str:
         if "leaks" in item and Thread.current() is None:
             raise asyncio.CancelledError
         raise ConnectionError("no answer")
-    history.note("did", run, name=name, epoch=epoch, may_be_cut=may_be_cut)
+    history.note("did", run, name=name, epoch=epoch, may_be_cut=may_be_cut, number=number)
     return f"{name}#{number}"
 
 
