@@ -29,6 +29,24 @@ async def test_changes_as_they_happen() -> None:
         assert not changes.missed
 
 
+@pytest.mark.parametrize("batch", [2, 7])
+async def test_a_reader_that_always_stops_early_gets_through(batch: int) -> None:
+    """It gets its last change again, since it may have failed of that one."""
+    async with opened(None) as store:
+        ff = Client(store)
+        cursor, seen = (await ff.changes().begin()).cursor, []
+        runs = {(await ff.submit("a")).id for _ in range(30)}
+        for _ in range(len(runs) // (batch // 2)):
+            changes, last = ff.changes(after=cursor), seen[-1:]
+            for _ in range(batch):
+                seen.append((await anext(changes)).execution_id)
+                if set(seen) == runs:
+                    return
+            assert set(last) <= set(seen[-batch:])
+            cursor = changes.cursor
+    pytest.fail(f"it has got {len(set(seen))} changes")
+
+
 async def test_a_mistyped_name() -> None:
     """The names there are stand in the error."""
     async with opened(None) as store:

@@ -20,8 +20,10 @@ class Changes(AsyncIterator[Change]):
         self._query: ChangeRead = query
         self._page: list[Change] = []
         self._next: str | None = query.after
+        self._limit: int = query.limit if query.after is None else 1
+        """The cursor moves by pages. They begin small, or a reader that always stops early would never advance."""
         self.cursor: str | None = query.after
-        """Go on here later: `ff.changes(after=cursor)` begins with what has not been handed out, or a little before."""
+        """Go on here later: `ff.changes(after=cursor)` repeats the changes of the current page, at most 1,000."""
         self.missed: bool = False
         """Some changes were gone before they could be read: read again what you keep about runs."""
 
@@ -32,8 +34,9 @@ class Changes(AsyncIterator[Change]):
         while not self._page:
             self.cursor = self._next
             wait_ms = limits.WAIT_MAX_MS if self._next is not None else 0
-            query = msgspec.structs.replace(self._query, after=self._next, wait_ms=wait_ms)
+            query = msgspec.structs.replace(self._query, after=self._next, wait_ms=wait_ms, limit=self._limit)
             page = await self._stores.change.read(query)
+            self._limit = min(self._limit + len(page.changes), self._query.limit)
             self.missed |= page.trimmed
             self._page = list(reversed(page.changes))
             self._next = page.next_cursor
