@@ -84,10 +84,13 @@ def check_attempts(outcome: Outcome, history: History) -> None:
 def check_retry_counts(outcome: Outcome, history: History) -> None:
     """Only failures use up retries, a run fails when they are used up, and a retry waits for its backoff."""
     for run_id, run, options, starts in _runs(outcome, history):
-        if outcome.was_rerun(run_id) or any(note.life for note in starts):
+        if any(note.life for note in starts):
             continue
-        failed = [each for each in run.attempts if each.state.value == "ended_failure"]
-        for note in starts:
+        since = max(
+            (each.attempt_index for each in run.attempts if each.attempt_type.value == "replay"), default=0
+        )
+        failed = [each for each in run.attempts[since:] if each.state.value == "ended_failure"]
+        for note in (each for each in starts if each.attempt >= since):
             if note.retry_count != sum(each.attempt_index < note.attempt for each in failed):
                 history.violate("retries are miscounted", note, run_id)
         is_retryable = run.state == "failed" and run.result.failure_class.value in ("transient", "timeout")
@@ -138,7 +141,7 @@ def check_tries(outcome: Outcome, history: History) -> None:
     attempts = {(note.run, note.epoch): (note.attempt, note.life) for note in starts}
     for failed in history.notes["try_fails"] if outcome.is_clock_steady else ():
         is_blurred = history.had(*BLURRING, since=failed.t - LEASE_TTL_S, until=failed.t + failed.backoff)
-        if failed.backoff and not is_blurred and outcome.is_one_story(failed.run):
+        if failed.backoff and not is_blurred and outcome.has_whole_attempts(failed.run):
             for note in history.notes["begin"]:
                 is_next = (note.run, note.name) == (failed.run, failed.name) and note.t > failed.t
                 is_early = is_next and note.t < failed.t + failed.backoff - CLOCKS_APART_MS / 1_000

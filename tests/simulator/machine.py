@@ -129,7 +129,7 @@ def _alone_here() -> Iterator[bool]:
         machine.is_place_taken = was_taken
 
 
-def play_apart(saved: Any, task: Any) -> Any:
+def play_apart(saved: Any, task: Any, **how: Any) -> Any:
     """Play a run's history in a loop of its own, and keep the task's notes out of the simulation's."""
     history, loop, thread = History.current, asyncio._get_running_loop(), Thread.current()
     History().counts = history.counts.copy()
@@ -139,7 +139,7 @@ def play_apart(saved: Any, task: Any) -> Any:
     asyncio._set_running_loop(None)
     Thread.local.thread = None
     try:
-        return contextvars.Context().run(play, saved, task)
+        return contextvars.Context().run(play, saved, task, **how)
     finally:
         asyncio._set_running_loop(loop)
         if task_here is not None:

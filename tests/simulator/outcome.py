@@ -65,6 +65,12 @@ class Run:
             or each.attempt_index in late
         }
 
+    def count_reruns(self, attempt: int) -> int:
+        """Return how often it had been rerun at an attempt."""
+        return sum(
+            each.attempt_type.value == "replay" and each.attempt_index <= attempt for each in self.attempts
+        )
+
     @property
     def is_of_task(self) -> bool:
         """Whether it carries out a plan: it is no workflow, script, relay or saga, and does not undo another run."""
@@ -161,9 +167,23 @@ class Outcome:
 
     def is_one_story(self, run: str) -> bool:
         """Whether all starts of a run have to agree."""
-        return not (
-            run in self._restarted or run in self._repeating or self.was_rerun(run)
-        ) and self.knows_its_steps(run)
+        return not (run in self._restarted or self.was_rerun(run)) and self.has_whole_attempts(run)
+
+    def has_whole_attempts(self, run: str) -> bool:
+        """Whether the starts of each attempt have to agree."""
+        return run not in self._repeating and self.knows_its_steps(run)
+
+    def is_same_story(self, was: Any, note: Any) -> bool:
+        """Whether the starts of two notes have to agree: no rerun lies between them."""
+        run = self.runs.get(note.run)
+        if run is None or (note.run in self._repeating and not hasattr(note, "life")):
+            return self.is_one_story(note.run)
+        if not run.info.replay_count:
+            return self.knows_its_steps(note.run)
+        attempts = {each.lease_epoch: each.attempt_index for each in run.lease_events if each.lease_id}
+        first, second = (getattr(each, "attempt", attempts.get(each.epoch)) for each in (was, note))
+        is_known = None not in (first, second) and self.knows_its_steps(note.run)
+        return is_known and run.count_reruns(first) == run.count_reruns(second)
 
     def knows_its_steps(self, run: str) -> bool:
         """Whether no failover has lost steps of a run, and it has not met old code, which lacks their new names."""

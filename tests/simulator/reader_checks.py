@@ -63,7 +63,7 @@ def check_logs(outcome: Outcome, history: History) -> None:
         is_plain = history.counts[run_id, "note returns"] and run_id not in delayed
         is_plain = is_plain and (outcome.is_calm or not run.lost_epochs)
         is_own_end = run.state == "completed" and BY_OPERATOR not in str(run.result)
-        if is_own_end and logged[run_id, last] and is_plain and outcome.is_one_story(run_id):
+        if is_own_end and logged[run_id, last] and is_plain and outcome.has_whole_attempts(run_id):
             stored = [line.text for line in run.lines if line.attempt_index == last and line.level == "info"]
             # One branch may get something new before another one has repeated its lines.
             as_counted = set if history.counts[run_id, "note limits"] and not outcome.is_calm else sorted
@@ -105,7 +105,7 @@ def check_changes(outcome: Outcome, history: History) -> None:
             info, is_own = run.info, run.info.namespace == note.namespace
             if not is_own and run_id in names:
                 history.violate("a reader hears of another namespace", info, run_id)
-            if not (is_own and run.is_of_task and note.is_whole and outcome.is_one_story(run_id)):
+            if not (is_own and run.is_of_task and note.is_whole and outcome.knows_its_steps(run_id)):
                 continue
             times = {"created": info.created_at_ms, run.state: info.completed_at_ms or 0}
             due = [name for name, at_ms in times.items() if note.began < outcome.seconds(at_ms) < read_until]
@@ -128,7 +128,7 @@ def check_files(outcome: Outcome, history: History) -> None:
         if is_failed and "cancelled" not in run.result.message and run.result.category not in OF_RELAYS:
             history.violate("a run that passes a file fails", run.result, run_id)
         shown = [(each.attempt_index, *each.value) for each in run.frames if run.info.kind in relays.KINDS]
-        is_one_life = not history.counts[run_id, "note relays_anew"] and outcome.is_one_story(run_id)
+        is_one_life = not history.counts[run_id, "note relays_anew"] and outcome.has_whole_attempts(run_id)
         if len(shown) > len({*shown}) and is_one_life:
             history.violate("a frame with a file is written again", shown, run_id)
 
@@ -146,7 +146,7 @@ def check_histories(outcome: Outcome, history: History) -> None:
             len(versions) != 1
             or task is None
             or not task.signature.is_async
-            or not outcome.is_one_story(note.run)
+            or not outcome.has_whole_attempts(note.run)
         ):
             continue
         verdict = play_apart(note.history, task)

@@ -184,6 +184,14 @@ WITHOUT_TIMERS = ("step", "wait", "call", "inbox", "spend", "first", "input", "m
 def check_values(outcome: Outcome, history: History) -> None:
     """A task gets the same values at each start."""
     latest: dict[tuple[str, str, int], Any] = {}
+    kept = {(note.run, note.name) for note in history.notes["keeps"] if note.run in outcome.runs}
+
+    def is_kept(note: Any) -> bool:
+        """Whether a rerun has to keep a value: nothing of it was undone, and the run had not succeeded."""
+        if (note.run, note.name) not in kept or not outcome.knows_its_steps(note.run):
+            return False
+        return all(each.state.value != "ended_success" for each in outcome.runs[note.run].attempts[:-1])
+
     for note in history.notes["got"]:
         was = latest.setdefault((note.run, note.name, note.life), note)
         if note.epoch < was.epoch:
@@ -194,16 +202,15 @@ def check_values(outcome: Outcome, history: History) -> None:
         is_open = "failed" in str(was.value) and is_again
         if was.value != note.value and not was.name.startswith(WITHOUT_TIMERS):
             is_open = is_open or not _has_gone_on(history, was) or _is_decided_anew(history, was, note)
-        if (
-            was.value != note.value and "call" in f"{was.value} {note.value}"
-        ):  # unstored results are read again
+        # Unstored results are read again.
+        if was.value != note.value and "call" in f"{was.value} {note.value}":
             is_open = is_open or _has_rerun_below(outcome, history, note.run)
         if was.value != note.value and was.attempt != note.attempt and history.counts[note.run, "note fails"]:
             # A branch that failed outside of steps takes its numbered names later, or not at all.
             is_open = is_open or any(
                 each.run == note.run and "turn" in each.names[0] for each in history.notes["begin"]
             )
-        if was.value != note.value and not is_open and outcome.is_one_story(note.run):
+        if was.value != note.value and not is_open and (outcome.is_same_story(was, note) or is_kept(was)):
             history.violate(f"a value changes: {note.name.rstrip('m0123456789.')}", (was, note), note.run)
 
 
@@ -212,8 +219,8 @@ def check_details(outcome: Outcome, history: History) -> None:
     first: dict[tuple[str, str, int, int], Any] = {}
     for note in history.notes["sees"]:
         was = first.setdefault((note.run, note.name, note.life, note.attempt), note)
-        is_judged = outcome.is_one_story(note.run)
-        if was.whole != note.whole and is_judged and not _has_rerun_below(outcome, history, note.run):
+        has_changed = was.whole != note.whole and outcome.is_same_story(was, note)
+        if has_changed and not _has_rerun_below(outcome, history, note.run):
             history.violate(
                 f"details change: {note.name.rstrip('m0123456789.')}", (was.whole, note.whole), note.run
             )

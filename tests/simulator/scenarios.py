@@ -11,7 +11,7 @@ import json
 import random
 from collections.abc import Iterable
 
-from tests.simulator import chats, meetings, sagas, successes
+from tests.simulator import chats, meetings, sagas, second_tries, successes
 from tests.simulator.bounds import SMALL
 from tests.simulator.clients import ON_NAMESPACES, ON_RUNS
 from tests.simulator.cooperating import COOPERATING
@@ -140,6 +140,7 @@ def _draw(seed: str) -> list[Event]:
         *_redone(seed, kinds, items),
         *_stragglers(seed, kinds, items),
         *_revived(seed, kinds, items),
+        *second_tries.draw(seed, kinds, items),
         *_crashing(seed, kinds, items),
         *_scheduling(seed),
         *_hammered(seed, kinds, items),

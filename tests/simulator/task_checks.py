@@ -103,13 +103,15 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
             if (
                 run_id,
                 event.lease_epoch,
-            ) not in started:  # no server may have been there to repeat its claim
+            ) not in started:  # an outage may have kept its claim from being repeated
                 due_at = LEASE_TTL_S + min(
                     outcome.seconds(each.at_ms)
                     for each in run.lease_events
                     if each.lease_id == event.lease_id
                 )
-                is_excused |= history.had("kill_server", since=due_at, until=due_at)
+                is_excused |= history.had(
+                    "kill_server", "store_away", "full_disk", since=due_at, until=due_at
+                )
             if event.reason == "lease_expired" and not is_excused:
                 history.violate("a lease runs out without a cause", event, run_id)
             elif event.reason == STOPPED and event.name.value == "released" and run_id not in refused:
@@ -142,7 +144,7 @@ def check_paid_work(outcome: Outcome, history: History) -> None:
     }
     for note in history.notes["begin"]:
         was = done.get((note.run, note.name))
-        if was is not None and note.epoch > was.epoch and outcome.is_one_story(note.run):
+        if was is not None and note.epoch > was.epoch and outcome.is_same_story(was, note):
             history.violate("a finished step runs again", (was, note), note.run)
 
 
@@ -160,7 +162,11 @@ def check_repeated_steps(outcome: Outcome, history: History) -> None:
             continue
         ended_at = worked.get((*step, was.number))
         has_failed = ended_at is not None and (*step, was.number) not in succeeded
-        if has_failed or min(was.epoch, note.epoch) in run.lost_epochs or not outcome.is_one_story(note.run):
+        if (
+            has_failed
+            or min(was.epoch, note.epoch) in run.lost_epochs
+            or not outcome.is_same_story(was, note)
+        ):
             continue
         is_drained = any(
             (each.lease_epoch, each.reason) == (was.epoch, DRAINING) for each in run.lease_events
@@ -233,11 +239,14 @@ def check_once(outcome: Outcome, history: History) -> None:
                 member.input.data for member in call.command.members
             )  # no two calls have the same
             name = inputs if b'"plan":[{' in inputs else call.command.name
-            children[call.command.execution_id, name].add(call.reply.child_id)
+            run = call.command.execution_id
+            children[run, name, outcome.was_rerun(run) and call.command.fence.attempt_id].add(
+                call.reply.child_id
+            )
     began_anew = {note.run for note in history.notes["start"] if note.life}
     began_anew |= {note.run for note in history.notes["relays_anew"]}
-    for (run, name), ids in children.items():
-        if len(ids) > 1 and outcome.is_one_story(run) and run not in began_anew:
+    for (run, name, _), ids in children.items():
+        if len(ids) > 1 and outcome.has_whole_attempts(run) and run not in began_anew:
             history.violate("a call has two children", (name, sorted(ids)), run)
     undone = Counter((note.run, note.name) for note in history.notes["undone"])
     for (run, name), count in undone.items():
@@ -250,14 +259,14 @@ def check_answers(outcome: Outcome, history: History) -> None:
     """A call returns the result of its own arguments."""
     for note in history.notes["answered"]:
         marks = {value[-1] for value in note.values if isinstance(value, list)} - {note.name, BY_OPERATOR}
-        if marks and outcome.is_one_story(note.run):
+        if marks and outcome.knows_its_steps(note.run):
             history.violate("a call gets the result of another", note, note.run)
 
 
 def check_numbered_steps(outcome: Outcome, history: History) -> None:
     """A step that `ctx.unique_name` has named returns its own result."""
     for note in history.notes["swapped"]:
-        if outcome.is_one_story(note.run) and not _has_changed(history, note.run):
+        if outcome.knows_its_steps(note.run) and not _has_changed(history, note.run):
             history.violate("a step gets the result of another", note, note.run)
 
 
@@ -339,7 +348,7 @@ def check_output(outcome: Outcome, history: History) -> None:
     }
     for run_id, run in outcome.runs.items():
         is_whole = run.state == "completed" and run.info.kind != "trimmed" and run_id not in excused
-        if is_whole and run.is_of_task and run.attempts and outcome.is_one_story(run_id):
+        if is_whole and run.is_of_task and run.attempts and outcome.has_whole_attempts(run_id):
             last = run.attempts[-1].attempt_index
             frames = [each for each in run.frames if each.attempt_index == last]
             # A step that is tried again writes again.
@@ -359,7 +368,7 @@ def check_shown_output(outcome: Outcome, history: History) -> None:
     anew = {note.run for note in history.notes["start"] if note.life}
     for run_id, run in outcome.runs.items():
         is_whole = run.state == "completed" and run.info.kind != "trimmed" and run_id not in by_operator
-        if is_whole and run.is_of_task and outcome.is_one_story(run_id):
+        if is_whole and run.is_of_task and outcome.has_whole_attempts(run_id):
             # A step that a time limit has cut off, or that a further try of its outer step repeats, is the same try.
             own = [note for note in history.notes["streamed"] if note.run == run_id and not note.may_repeat]
             # An earlier attempt may have gone another way, by a time limit that its failure has taken back.
@@ -448,7 +457,7 @@ def check_warnings(outcome: Outcome, history: History) -> None:
     }
     for line in history.warnings:
         found = re.search(r"event=['\"]([^=]* [^=]* [^=]* .*) execution_id='([^']+)'", line)
-        if not found or not outcome.is_one_story(found[2]) or _has_changed(history, found[2]):
+        if not found or not outcome.knows_its_steps(found[2]) or _has_changed(history, found[2]):
             continue
         if len({note.version for note in history.notes["saga"] if note.run == found[2]}) > 1:
             continue
@@ -457,6 +466,8 @@ def check_warnings(outcome: Outcome, history: History) -> None:
             or outcome.runs[found[2]].info.tags[UNDOES_TAG] in with_new_values
             or history.counts[outcome.runs[found[2]].info.tags[UNDOES_TAG], "note drifts"]
         ):
+            continue
+        if re.search("was undone(,| and is)", found[1]) and outcome.was_rerun(found[2]):
             continue
         if "has run again since this task got" in found[1] and found[2] in with_new_values:
             continue
@@ -485,7 +496,7 @@ def check_questions(outcome: Outcome, history: History) -> None:
     """No person has to decide about steps of code that has not changed."""
     for command in history.requested("suspension.create_waitpoint"):
         run = command.execution_id
-        if command.key.endswith(QUESTION) and outcome.is_one_story(run) and not _has_changed(history, run):
+        if command.key.endswith(QUESTION) and outcome.knows_its_steps(run) and not _has_changed(history, run):
             history.violate("correct code stops for a question", command, run)
 
 

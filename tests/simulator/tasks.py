@@ -161,7 +161,7 @@ class Interpreter(Cooperating):
         }
 
     def note(self, event: str, **fields: Any) -> None:
-        if not (self.is_misled and event in ("got", "sees", "returns", "raises", "answered")):
+        if not (self.is_misled and event in ("got", "keeps", "sees", "returns", "raises", "answered")):
             History.current.note(event, self.ctx.execution_id, **self.about, **fields)
 
     async def run(self, plan: list[Item]) -> list[Any]:
@@ -212,6 +212,8 @@ class Interpreter(Cooperating):
             raise
         if "may_be_cut" not in item:
             self.note("got", name=item["name"], value=value, is_in_step=self.ctx.is_in_step)
+            if "is_kept" in item:
+                self.note("keeps", name=item["name"], value=value)
         return value
 
     def _see(self, item: Item, whole: Any, value: Any) -> Any:

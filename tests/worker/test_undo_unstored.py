@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from flowfabric import App, Context
@@ -72,3 +74,25 @@ async def test_a_rerun_from_the_step_leaves_it(ff) -> None:
     await run.rerun(from_step="flight")
     await ff.advance(seconds=1)
     assert happened == ["book hotel", "book flight"]
+
+
+@app.task
+async def slow_start(ctx: Context) -> None:
+    await ctx.step("hotel", asyncio.sleep, 10)
+    await ctx.undo("hotel", release, "hotel")
+    await both(ctx, "flight")
+    await ctx.wait_for_signal("confirmed")
+
+
+async def test_a_failed_function_stays_reported_until_a_rerun_comes_to_it(ff) -> None:
+    run, ends = ff.client.run((await ff.submit(slow_start)).id), []
+    broken.add("flight")
+    for seconds in (20, 1, 1, 20):
+        await ff.advance(seconds=seconds)
+        await run.cancel()
+        await ff.advance(minutes=1)
+        ends.append((await run.describe()).undoing.public_state.value)
+        broken.clear()
+        await run.rerun()
+    assert ends == ["failed", "failed", "failed", "completed"]
+    assert happened.count("book flight") == happened.count("release flight") == 1

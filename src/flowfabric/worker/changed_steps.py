@@ -113,6 +113,8 @@ def _name_in(steps: Steps, kept: StoredJournal, name: str, formerly: Sequence[st
         formerly = (msgspec.json.decode(chosen.payload.data, type=str),)
     if not formerly or is_stored(steps, kept, name):
         return name
+    if not kept.repeated.isdisjoint(formerly):
+        steps.decided.add(name)
     undone = kept.undone.get(name)
     for former in formerly:
         known = kept.steps.get(former)
@@ -215,18 +217,19 @@ def _is_handlers(step: StepInfo) -> bool:
 
 async def suspect_of(steps: Steps, name: str) -> str | None:
     """Return the step that a new one may be a renaming of. It is stored, so that each start asks the same question."""
-    stored, entry = (await steps.journal.read()).steps, _beside(name, _SUSPECT)
+    kept = await steps.journal.read()
+    stored, entry = kept.steps, _beside(name, _SUSPECT)
     if entry in stored:
         former = msgspec.json.decode(stored[entry].payload.data, type=str)
         return former if former in stored and not steps.was_requested(tried_name(former, stored)) else None
     left = left_of(steps)
-    if not left or await _asks_later(steps):
+    if not left or name in kept.repeated or await _asks_later(steps, kept):
         return None
     await steps.note(entry, left[0])
     return left[0]
 
 
-async def _asks_later(steps: Steps) -> bool:
+async def _asks_later(steps: Steps, kept: StoredJournal) -> bool:
     """Say whether the task would still ask for all that the run has done: then the new step is only one more."""
     # Imported here because it tries tasks out, and so needs what runs them.
     from flowfabric.worker.history import read_history  # noqa: PLC0415
@@ -237,7 +240,7 @@ async def _asks_later(steps: Steps) -> bool:
         history = await read_history(run.reads, run.lease.execution_id, steps.now_ms())
     except FlowFabricError:  # this worker may not read it
         return False
-    played = await asyncio.to_thread(play, history, run.task)
+    played = await asyncio.to_thread(play, history, run.task, repeated=kept.repeated)
     return played.outcome == "goes_on"
 
 
@@ -269,14 +272,16 @@ def warn(run: Attempt, error: BaseException | None) -> None:
             "may take another way than before: use asyncio.timeout, or pass max(seconds, 0.001)"
         )
     for name, other in steps.reordered.items():
-        if name not in kept.after_failures and (name not in kept.steps or _is_handlers(kept.steps[name])):
+        is_expected = name in kept.after_failures or tried_name(other, kept.steps) in kept.repeated
+        if not is_expected and (name not in kept.steps or _is_handlers(kept.steps[name])):
             TaskLog(run).warning(
                 f"{name!r} came before {other!r} at an earlier start, and after it now: the code has changed, or took "
                 "much longer outside of its steps. A choice by their order may differ: ctx.first stores a choice"
             )
             break
     for are_waits, begun in ((False, steps.new), (True, steps.new_waits)):
-        new = [name for name in begun if name not in steps.decided]
+        names = (tried_name(name, steps.names) for name in begun if not name.endswith(_QUESTION))
+        new = [name for name in names if name not in steps.decided and name not in kept.repeated]
         left = left_of(steps, are_waits=are_waits)
         if new and left:
             name, former = new[0], tried_name(left[0], kept.steps)

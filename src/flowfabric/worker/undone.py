@@ -49,6 +49,12 @@ def life_of(name: str) -> int:
     return int(found[2].strip(" []")) if found else 0
 
 
+def without_life(name: str) -> str:
+    """Return the name of a step by the name under which it is undone."""
+    found = _OF_A_LIFE.fullmatch(name)
+    return found[1] + (found[3] or "") if found else name
+
+
 class OneOfSeveral(msgspec.Struct, frozen=True):
     """The result of a step that undoes a name with several functions. Other steps have the attempt's index alone."""
 

@@ -58,6 +58,8 @@ class _Race:
             # Without a pause the others are not as far as they were. An error is not stored, and must win again.
             if not next_round.done():
                 await self._catch_up()
+                if self.stored is not None and self.begun < len(self.tasks):
+                    await asyncio.sleep(0)
             return value
         finally:
             if self.winner is None and self.stored in (None, label):

@@ -105,7 +105,7 @@ class Sequencer:
         self._rounds: int = 0
         self._is_closed: bool = False
         self.passed_by: list[str] = []
-        """Stored events that the handler had not requested when it began something new."""
+        """Stored events that the handler had not requested when it began something new, or undone."""
         self.unreached: list[str] = []
         """Stored events that the handler had not requested when it ended."""
         self.causes: list[tuple[BaseException | Timer, str]] = []
@@ -438,8 +438,9 @@ class Sequencer:
         released = self._pop_turn(turn)
         for name in missing:
             del self._expected[name]
-        if turn is NEW:
+        if turn is NEW or (missing and (kept := self._journal.kept) and kept.has_only_repeated):
             self.passed_by += [name for name in missing if isinstance(name, str)]
+        if turn is NEW:
             self._has_arrivals = False
         elif released and released[0].number:
             self._overtaken |= dict.fromkeys(missing, released[0].name)

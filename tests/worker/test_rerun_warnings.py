@@ -1,0 +1,82 @@
+"""A rerun does undone work before results that are older. That is no sign of changed code."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from flowfabric import App, Context
+from tests.worker.travel import book, both, broken, happened
+
+app = App("reruns")
+names = {}
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    happened.clear()
+    broken.clear()
+    names.update(mail="mail", more="")
+    return app
+
+
+@app.task
+async def hotel(ctx: Context) -> None:
+    await both(ctx, "hotel")
+
+
+@app.task(on_changed_steps="ask")
+async def trip(ctx: Context, way: str) -> None:
+    await (ctx.call(hotel) if way == "call" else ctx.step("package", both, ctx, "hotel"))
+    if names["more"]:
+        await ctx.step("more", book, names["more"])
+    await asyncio.gather(ctx.step(names["mail"], book, "mail"), ctx.step("fax", book, "fax"))
+    await ctx.wait_for_signal("confirmed")
+    await ctx.sleep("once more from the top", 1)
+    await ctx.step("last", len, "")
+
+
+async def undone_trip(ff, way: str):
+    run = ff.client.run((await ff.submit(trip, way)).id)
+    await run.cancel()
+    await ff.advance(seconds=1)
+    happened.clear()
+    return run
+
+
+@pytest.mark.parametrize("way", ["call", "inner"])
+async def test_the_log_names_the_kept_results_and_nothing_else(ff, way: str) -> None:
+    run = await undone_trip(ff, way)
+    await run.rerun()
+    await ff.advance(seconds=5)
+    await run.signal("confirmed")
+    await ff.advance(seconds=5)
+    (line,) = [str(each) async for each in run.log(follow=False)]
+    assert "was undone and is done again" in line
+    assert happened == ["book hotel"] and (await run.describe()).public_state.value == "completed"
+
+
+@pytest.mark.parametrize("way", ["call", "inner"])
+@pytest.mark.parametrize("is_same", [True, False])
+async def test_the_question_is_about_the_renamed_step(ff, way: str, is_same: bool) -> None:
+    """An approval about the undone step would give it the result of the mail."""
+    run = await undone_trip(ff, way)
+    names["mail"] = "letter"
+    await run.rerun()
+    await ff.advance(seconds=5)
+    assert happened == ["book hotel"]
+    await (run.approve if is_same else run.reject)("letter: new or renamed")
+    await run.signal("confirmed")
+    await ff.advance(minutes=1)
+    assert happened[1:] == ["book mail"] * (not is_same)
+    assert (await run.describe()).public_state.value == "completed"
+
+
+@pytest.mark.parametrize("way", ["call", "inner"])
+async def test_a_further_step_runs_once_without_a_question(ff, way: str) -> None:
+    run = await undone_trip(ff, way)
+    names["more"] = "taxi"
+    await run.rerun()
+    await ff.advance(seconds=5)
+    assert happened == ["book hotel", "book taxi"]
