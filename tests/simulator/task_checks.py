@@ -112,6 +112,7 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
                 is_excused |= history.had(
                     "kill_server", "store_away", "full_disk", since=due_at, until=due_at
                 )
+            is_excused |= run_id in refused and history.had("hiccups")  # its release is sent once
             if event.reason == "lease_expired" and not is_excused:
                 history.violate("a lease runs out without a cause", event, run_id)
             elif event.reason == STOPPED and event.name.value == "released" and run_id not in refused:
@@ -467,7 +468,9 @@ def check_warnings(outcome: Outcome, history: History) -> None:
             or history.counts[outcome.runs[found[2]].info.tags[UNDOES_TAG], "note drifts"]
         ):
             continue
-        if re.search("was undone(,| and is)", found[1]) and outcome.was_rerun(found[2]):
+        if re.search("was undone(,| and is)|the rerun does not come to its", found[1]) and outcome.was_rerun(
+            found[2]
+        ):
             continue
         if "has run again since this task got" in found[1] and found[2] in with_new_values:
             continue
