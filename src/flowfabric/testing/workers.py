@@ -10,6 +10,7 @@ from flowfabric.contract import ids, limits
 from flowfabric.contract.backend import Backend
 from flowfabric.contract.change import ChangeName, ChangeRead
 from flowfabric.contract.relations import FLOW_LANE
+from flowfabric.contract.worker import WorkerListen
 from flowfabric.testing.stand_ins import StandIns
 from flowfabric.worker import App, Worker
 from flowfabric.worker.heartbeat import LeaseKeeper
@@ -56,9 +57,12 @@ class Workers:
             await self._add(self._app, ids.DEFAULT_NAMESPACE, ())
 
     async def claim(self) -> bool:
-        """Begin the runs that can be claimed now, and say whether there were any."""
+        """Begin the runs that can be claimed now, stop the ones that were taken away, and say whether there were any."""
         async with self._turn:
             await self._start()
+            if any([await self._has_lost_runs(worker) for worker in self._started if worker.running]):
+                await self.renew()
+                return True
             await self._read_routes()
             for route in self._routes:
                 await self._serve(*route)
@@ -81,6 +85,11 @@ class Workers:
         while self._started:
             await self._started.popitem()[0].stop(drain_timeout=0)
         await self._stand_ins.close_resources()
+
+    async def _has_lost_runs(self, worker: Worker) -> bool:
+        own = worker.registration
+        command = WorkerListen(worker_instance=own.worker_instance, namespace=own.namespace, wait_ms=0)
+        return bool((await self._backend.worker.listen(command)).lost)
 
     async def _read_routes(self) -> None:
         while True:
