@@ -29,7 +29,7 @@ from tests.simulator.loop import pause
 from tests.simulator.persisting import try_once
 
 LOOPED = "looped_saga"
-"""Only loops call it, so that its calls and their registrations have the same numbers."""
+"""Only loops call it, so that each of its calls has a registration."""
 OPTIONS: dict[str, dict[str, Any]] = {
     "saga": {},
     "brief_saga": {"keep": "1s"},
@@ -41,7 +41,7 @@ KINDS = [kind for kind in OPTIONS if kind != LOOPED]
 CALLS = ("call", "call", "call", "caught", "map", "outcomes", "workflow", "race", "submit")
 BOOKINGS = ("book", "book", "keyed", "keyed", "local", "inner", "retried", "pair", "bundle")
 IN_TURN = ("anew", "anew", "loop", "unique")
-"""Hops that are never in a branch."""
+"""Of these, only a loop may be in a branch."""
 IN_VAIN = ("first", "fallback", "limited", "cleanup")
 OF_TWO = ("both", "group", *IN_VAIN)
 MOVES = (
@@ -71,7 +71,7 @@ def _draw_hop(chance: random.Random, do: str, place: str, depth: int) -> Hop:
     hop = {"do": do, "name": place} | ({"long": True} if chance.random() < 0.1 else {})
     if do in OF_TWO:
         place += "r" * (do in IN_VAIN)
-        ways = BOOKINGS if do == "limited" else _hops(depth)
+        ways = BOOKINGS if do == "limited" else [*_hops(depth), "loop"]
         return hop | {"hops": [_draw_hop(chance, chance.choice(ways), place + n, depth) for n in "ab"]}
     if do == "bundle":
         ways = ("book", "book", chance.choice(["book", "keyed", "retried", "pair", "inner", "bundle"]))

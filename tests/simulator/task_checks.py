@@ -267,7 +267,10 @@ def check_answers(outcome: Outcome, history: History) -> None:
 def check_numbered_steps(outcome: Outcome, history: History) -> None:
     """A step that `ctx.unique_name` has named returns its own result."""
     for note in history.notes["swapped"]:
-        if outcome.knows_its_steps(note.run) and not _has_changed(history, note.run):
+        is_warned = outcome.was_rerun(note.run) and any(
+            note.run in line and "got its number" in line for line in history.warnings
+        )
+        if outcome.knows_its_steps(note.run) and not is_warned and not _has_changed(history, note.run):
             history.violate("a step gets the result of another", note, note.run)
 
 
@@ -468,9 +471,9 @@ def check_warnings(outcome: Outcome, history: History) -> None:
             or history.counts[outcome.runs[found[2]].info.tags[UNDOES_TAG], "note drifts"]
         ):
             continue
-        if re.search("was undone(,| and is)|the rerun does not come to its", found[1]) and outcome.was_rerun(
-            found[2]
-        ):
+        if re.search(
+            "was undone(,| and is)|the rerun does not come to its|undone work", found[1]
+        ) and outcome.was_rerun(found[2]):
             continue
         if "has run again since this task got" in found[1] and found[2] in with_new_values:
             continue

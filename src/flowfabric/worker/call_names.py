@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections import defaultdict
 from collections.abc import Container, Iterable, Sequence
 from typing import Any
 
 from flowfabric.contract.step import UNDOER
+from flowfabric.worker.call_pairs import CallPairs
 
 
 def usable(names: Sequence[str]) -> Sequence[str]:
@@ -34,6 +36,8 @@ class CallNames:
         """The names of numbered calls that are under way or have ended."""
         self.holders: dict[str, dict[str, tuple[asyncio.Task[Any] | None, int]]] = {}
         """By plain name and numbered one: the task of each open call, and its count of cancels at the beginning."""
+        self.pairs: defaultdict[str, CallPairs] = defaultdict(CallPairs)
+        """By plain name."""
         self.passed_over: set[str] = set()
         """The notes of this start about numbers that calls have passed over."""
         self.borrowed: set[str] = set()

@@ -148,7 +148,7 @@ def watch_number(steps: Steps, plain: str, name: str) -> None:
     detours = steps.failures.detours
     if SCOPE.get() is not None:
         return
-    if steps.failures.may_be_known_here:  # other branches keep their order
+    if steps.failures.may_be_known_here or steps.run.is_past:  # other branches keep their order
         detours.use(plain, name)
     stored = steps.journal.kept.steps.get(name) if steps.journal.kept is not None else None
     is_earlier = stored is not None and stored.attempt_index < steps.run.lease.attempt_index
@@ -156,8 +156,8 @@ def watch_number(steps: Steps, plain: str, name: str) -> None:
     if is_doubtful and not detours.has_warned and not steps.run.is_past:
         detours.has_warned = True
         TaskLog(steps.run).warning(
-            f"{name!r} got its number after the failure of an earlier attempt, so its stored result may belong to "
-            "other work: put the item or purpose into the name"
+            f"{name!r} got its number after the failure of an earlier attempt, or beside undone work, so its stored "
+            "result may belong to other work: put the item or purpose into the name"
         )
 
 
@@ -274,9 +274,11 @@ def warn(run: Attempt, error: BaseException | None) -> None:
     for name, other in steps.reordered.items():
         is_expected = name in kept.after_failures or tried_name(other, kept.steps) in kept.repeated
         if not is_expected and (name not in kept.steps or _is_handlers(kept.steps[name])):
+            why = "the code has changed, or took much longer outside of its steps"
+            why = "a branch may have undone work to repeat" if kept.repeated else why
             TaskLog(run).warning(
-                f"{name!r} came before {other!r} at an earlier start, and after it now: the code has changed, or took "
-                "much longer outside of its steps. A choice by their order may differ: ctx.first stores a choice"
+                f"{name!r} came before {other!r} at an earlier start, and after it now: {why}. A choice by their order "
+                "may differ: ctx.first stores a choice"
             )
             break
     for are_waits, begun in ((False, steps.new), (True, steps.new_waits)):

@@ -47,7 +47,7 @@ async def tasks_in(stores: Stores, member: MemberInfo) -> AsyncGenerator[MemberI
 async def find_stopped_submits(
     run: Attempt, members: Sequence[MemberInfo], steps: Mapping[str, StepInfo]
 ) -> list[str]:
-    """Name the steps whose submitted tasks were cancelled with their run. Its rerun does these steps again.
+    """Name the steps whose submitted tasks were cancelled with their run. Its rerun submits them again.
 
     Where it does not come to such a step, its log gets a warning.
     """

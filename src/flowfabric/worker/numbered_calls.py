@@ -88,11 +88,14 @@ async def call_by_name(
             use.digest, use.call = digests()[0], known
             use.items = _item_digests(members) if plain.startswith(MAP) else ()
         steps.calls.in_use.add(used := known)
+        steps.calls.pairs[plain].begin(known, steps.run.branches)
         if passed:
             await instantly(steps.run, _note_passed(steps, passed, digests()[0]))
         if not is_other:
             await check_last_stored(steps, plain, known, members)
-        return await call(steps, known, members, task, answer)
+        result = await call(steps, known, members, task, answer)
+        steps.calls.pairs[plain].succeed(known)
+        return result
     except BaseException as error:
         if not used or used not in steps.names:
             steps.calls.free(number)

@@ -6,7 +6,7 @@ no name, and registrations that an earlier version has not stored. It is stopped
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
@@ -30,7 +30,15 @@ from flowfabric.worker.steps import steps_of
 from flowfabric.worker.task import AnyTask
 from flowfabric.worker.task_output import TaskLog
 from flowfabric.worker.undoing_called import Call
-from flowfabric.worker.undone import LEFT, UndoRecord, undone_name
+from flowfabric.worker.undone import (
+    BRANCHES,
+    LEFT,
+    UndoRecord,
+    life_of,
+    undone_name,
+    with_outer,
+    without_life,
+)
 
 ATTEMPTS_MAX: Final = 10
 """Earlier attempts that are replayed to find local functions."""
@@ -73,6 +81,7 @@ class Stretch(msgspec.Struct, frozen=True):
     until_ms: int
     """When the next one that is kept began."""
     kept: StoredJournal
+    handler: EndedHandler
 
     def place_of(self, step: StepInfo | None) -> tuple[int, int]:
         """Return the place of a step; one without a result came last."""
@@ -111,12 +120,23 @@ async def read_plan(
 ) -> Plan:
     steps = steps_of(run)
     entries = (await steps.sequencer.load()).steps
-    for name in (ALL_KEPT, *(each for each in entries if each.endswith(LEFT))):
+    for name in (ALL_KEPT, *(each for each in entries if each.endswith(LEFT) or each.startswith(BRANCHES))):
         steps.sequencer.skip(name)  # any start may store it, also after some deeds are undone
-    found = await _own_deeds(run, task, ended, undone, is_all_kept=ALL_KEPT in entries)
-    if not (found.missed or found.knows_more):
+    return await _own_deeds(run, task, ended, undone, is_all_kept=ALL_KEPT in entries)
+
+
+async def store_findings(run: Attempt, plan: Plan, names: Sequence[str]) -> None:
+    """Store the findings of the replays for later starts, and for a rerun that repeats these steps and calls."""
+    steps, by_life = steps_of(run), defaultdict[int, list[str]](list)
+    for name in names:
+        by_life[life_of(name)].append(without_life(name))
+    for each in plan.stretches:
+        undone = {*with_outer(by_life[each.earlier], each.kept.steps)}
+        for note in each.handler.note_branches(each.kept, undone, f"{BRANCHES}{each.earlier}"):
+            if not steps.journal.had(note.name):
+                await steps.sequencer.store(note, is_event=False)
+    if not (plan.missed or plan.knows_more):
         await steps.note(ALL_KEPT, "")
-    return found
 
 
 async def _own_deeds(
@@ -133,7 +153,7 @@ async def _own_deeds(
     while True:
         past = EndedHandler(run, task, ended, undone, earlier, until_ms)
         kept = await past.journal.read()
-        stretch = Stretch(earlier, past.journal.begun_at_ms, until_ms, kept)
+        stretch = Stretch(earlier, past.journal.begun_at_ms, until_ms, kept, past)
         deeds = [_kept_deed(task, stretch, entry) for entry in kept.to_undo]
         if not is_all_kept or any(deed.how is None for deed in deeds):
             found.knows_more |= _add(run, deeds, await past.undos(), past, stretch)

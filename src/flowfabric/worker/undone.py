@@ -35,6 +35,8 @@ NOT_KEPT: Final = " [earlier]"
 """Ends the name of a call from before its run began anew, if the steps of that time are not kept."""
 LEFT: Final = ": not undone"
 """Ends the note of an undoing about a function that has failed, if the run has not stored its registration."""
+BRANCHES: Final = "branches of the life "
+"""Begins the notes of an undoing for `replay.detours`. The life follows, a dot, and the number of the note."""
 _OF_A_LIFE: Final = re.compile(r"(.*)( \[\d+\])( \(\d+\))?", re.DOTALL)
 
 

@@ -2,12 +2,15 @@
 
 The next attempt may take another way from there, so the same number may stand for other work. A failed attempt notes
 the names of its detour. Later attempts find those calls by their arguments, and give other calls a new name.
+
+Branches beside undone work count as a detour too: a rerun does that work again, so they take their numbers in another
+order. The undoing's replay notes them, and the rerun copies the notes.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from functools import cached_property
 from typing import Final
 
@@ -15,7 +18,7 @@ import msgspec
 
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.step import NOTE, StepDone
-from flowfabric.worker.attempt import handled_error
+from flowfabric.worker.attempt import Attempt, handled_error
 from flowfabric.worker.journal import DETOUR, Journal
 from flowfabric.worker.replay.sequencer import Sequencer
 
@@ -66,7 +69,8 @@ class _Earlier:
 class Detours:
     """The numbered names of one start of a handler."""
 
-    def __init__(self, journal: Journal, sequencer: Sequencer) -> None:
+    def __init__(self, run: Attempt, journal: Journal, sequencer: Sequencer) -> None:
+        self._run: Final = run
         self._journal: Final = journal
         self._sequencer: Final = sequencer
         self._numbers: Final[set[str]] = set()
@@ -74,6 +78,8 @@ class Detours:
         """Since the first error, each with the exception that was being handled."""
         self._forks: Final[dict[str, int]] = {}
         """By the names of failures, timeouts and cancels: the number of uses before."""
+        self._in_branches: Final[dict[str, int]] = {}
+        """The same for the names that an undoing's replay has requested while it had branches."""
         self._reached: Final[dict[tuple[str, str], list[str]]] = {}
         """By plain name and digest: the calls of the detours that the handler has come to."""
         self._maps: Final[list[Use]] = []
@@ -91,11 +97,26 @@ class Detours:
         """Note that the handler gets a failure, timeout or cancel, at which a detour may begin."""
         self._forks.setdefault(name, len(self._uses))
 
+    def note_request(self, name: str) -> None:
+        """Note that an undoing's replay comes to a step or call."""
+        if self._run.is_branched:
+            self._in_branches.setdefault(name, len(self._uses))
+
+    def find_beside(self, undone: Collection[str], kept: Container[str]) -> list[Use]:
+        """Return the uses in branches since undone work began in one, of the plain names that keep a result."""
+        start = min((at for name, at in self._in_branches.items() if name in undone), default=len(self._uses))
+        uses = [(use, use.call or use.number) for use, _ in self._uses[start:]]
+        plains = {use.plain for use, name in uses if name in kept and name not in undone}
+        return [use for use, _ in uses if use.plain in plains]
+
     def use(self, plain: str, number: str) -> Use | None:
         """Note that the handler takes a numbered name. None before any error: digests take time."""
         is_first, handled = number not in self._numbers, handled_error()
         self._numbers.add(number)
-        if handled is None and not self._forks and not self._uses:
+        if self._run.is_past:
+            if not (self._in_branches and self._run.is_branched):
+                return None
+        elif handled is None and not self._forks and not self._uses:
             return None
         if self._sequencer.is_ending:  # a leftover branch begins nothing, and may get another one's number
             return None
@@ -142,7 +163,12 @@ class Detours:
         ids = {id(each) for each in errors if each is not None}
         starts = [self._forks[name] for name in forgotten if name in self._forks]
         starts += [at for at, (_, handled) in enumerate(self._uses) if id(handled) in ids]
-        uses = [use for use, _ in self._uses[min(starts) :]] if starts else []
+        return self.encode(
+            f"{DETOUR}{epoch}", [use for use, _ in self._uses[min(starts) :]] if starts else []
+        )
+
+    def encode(self, name: str, uses: Sequence[Use]) -> list[StepDone]:
+        """Return the entries of a detour, unless earlier ones have all its names."""
         if all((use.call or use.number) in self._earlier.calls for use in uses):
             return []
         notes, size = defaultdict[int, list[Use]](list), 0
@@ -150,6 +176,6 @@ class Detours:
             notes[size // NOTE_BYTES].append(use)
             size += len(msgspec.json.encode(use))
         return [
-            StepDone(name=f"{DETOUR}{epoch}.{number}", payload=Payload(msgspec.json.encode(note), NOTE))
+            StepDone(name=f"{name}.{number}", payload=Payload(msgspec.json.encode(note), NOTE))
             for number, note in notes.items()
         ]

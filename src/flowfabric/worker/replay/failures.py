@@ -58,7 +58,7 @@ class Failures:
         self._run: Attempt = run
         self._journal: Journal = journal
         self._sequencer: Sequencer = sequencer
-        self.detours: Detours = Detours(journal, sequencer)
+        self.detours: Detours = Detours(run, journal, sequencer)
         self._unsaved: list[_UnsavedFailure] = []
         self._saving: asyncio.Future[None] | None = None
         """Done when the last one is stored."""
@@ -227,6 +227,12 @@ def is_retrieved(task: asyncio.Task[Any] | None) -> bool:
     warning "exception was never retrieved". Without the attribute a failure counts as handled, so no decision changes.
     """
     return not getattr(task, "_log_traceback", False)
+
+
+def is_of_steps(error: BaseException) -> bool:
+    """Say whether an error, or each one of a group, is the failure of a step."""
+    parts = parts_of(error)
+    return all(map(is_of_steps, parts)) if parts else isinstance(failure_behind(error) or error, StepFailed)
 
 
 def _errors_in(error: BaseException) -> list[BaseException]:
