@@ -5,27 +5,35 @@ It fails as `not_undone` where it would keep a result of which a part is undone,
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Collection, Container, Mapping, Sequence
 from itertools import dropwhile
 from typing import Final
 
+import msgspec
+
 from flowfabric.contract.backend import Stores
 from flowfabric.contract.execution import ExecutionInfo
+from flowfabric.contract.flow import MemberInfo
+from flowfabric.contract.payloads import Payload
 from flowfabric.contract.relations import called_by
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.step import (
+    NOTE,
     TO_UNDO,
     Journal,
+    StepDone,
     StepInfo,
     StepList,
+    find_outer_step,
     short_name,
 )
 from flowfabric.worker.attempt import Attempt
-from flowfabric.worker.call_names import with_number
+from flowfabric.worker.call_names import Use, with_number
 from flowfabric.worker.errors import PermanentError
 from flowfabric.worker.step_records import name_came, undone_by
 from flowfabric.worker.task_output import TaskLog
 from flowfabric.worker.undone import (
+    BRANCHES,
     NOT_KEPT,
     Undoer,
     UndoRecord,
@@ -35,6 +43,7 @@ from flowfabric.worker.undone import (
     read_undoers,
     undone_name,
     with_outer,
+    without_life,
 )
 
 NAMED_MAX: Final = 5
@@ -165,6 +174,46 @@ async def _has_undone_any(stores: Stores, undoer: Undoer) -> bool:
         if await _has_undone_any(stores, each):
             return True
     return False
+
+
+def find_repeated(
+    steps: Mapping[str, StepInfo], members: Sequence[MemberInfo], undone: Collection[str]
+) -> frozenset[str]:
+    """Name the work that is not new to a rerun: undone work, the steps around it, and calls without a result."""
+    if not undone:
+        return frozenset()
+    found = {*map(without_life, undone)}
+    while outer := {find_outer_step(name, steps) or name for name in found} - found:
+        found |= outer
+    return frozenset(found | {each.name for each in members if each.name not in steps})
+
+
+def find_kept_calls(members: Sequence[MemberInfo], undone: Mapping[str, UndoRecord]) -> set[str]:
+    """Name the calls that have succeeded and are not undone. The run may have ended before it stored their results."""
+    return {
+        each.name
+        for each in members
+        if each.execution.public_state is PublicState.COMPLETED
+        and (each.name not in undone or undone[each.name].at_ms < each.execution.created_at_ms)
+    }
+
+
+async def read_branches(
+    run: Attempt, undoing: ExecutionInfo, life: int, kept: Collection[str], prefix: str
+) -> list[StepDone]:
+    """Return an undoing's notes about branches under another prefix, for the plain names that keep a result."""
+    theirs, results = f"{BRANCHES}{life}.", {name.removesuffix(name_came("")) for name in kept}
+    notes = {
+        prefix + each.name.removeprefix(theirs): msgspec.json.decode(each.payload.data, type=list[Use])
+        for each in (await run.reads.step.list(StepList(execution_id=undoing.execution_id))).steps
+        if each.is_note and each.name.startswith(theirs)
+    }
+    plains = {use.plain for uses in notes.values() for use in uses if (use.call or use.number) in results}
+    return [
+        StepDone(name=name, payload=Payload(msgspec.json.encode(own), NOTE))
+        for name, uses in notes.items()
+        if (own := [use for use in uses if use.plain in plains])
+    ]
 
 
 def warn_of_kept(run: Attempt, steps: Sequence[StepInfo], again: Container[str]) -> None:

@@ -8,6 +8,8 @@ from collections import defaultdict
 from collections.abc import Container, Iterable, Sequence
 from typing import Any
 
+import msgspec
+
 from flowfabric.contract.step import UNDOER
 from flowfabric.worker.call_pairs import CallPairs
 
@@ -15,6 +17,21 @@ from flowfabric.worker.call_pairs import CallPairs
 def usable(names: Sequence[str]) -> Sequence[str]:
     """Return a call's name and its former ones. The run that undoes the caller has a name that no call may take."""
     return (f"{UNDOER} (called)", *names) if names[0] == UNDOER else names
+
+
+class Use(msgspec.Struct, array_like=True):
+    """One use of a numbered name."""
+
+    plain: str
+    number: str
+    """The name with its number."""
+    is_first: bool
+    """False if a call had the number before, and has given it up."""
+    digest: str = ""
+    call: str = ""
+    """The name under which the run has the call with that digest."""
+    items: tuple[str, ...] = ()
+    """Short digests of the items of a `map`."""
 
 
 class CallNames:

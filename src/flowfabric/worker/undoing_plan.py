@@ -132,7 +132,7 @@ async def store_findings(run: Attempt, plan: Plan, names: Sequence[str]) -> None
         by_life[life_of(name)].append(without_life(name))
     for each in plan.stretches:
         undone = {*with_outer(by_life[each.earlier], each.kept.steps)}
-        for note in each.handler.note_branches(each.kept, undone, f"{BRANCHES}{each.earlier}"):
+        for note in each.handler.note_branches(undone, f"{BRANCHES}{each.earlier}"):
             if not steps.journal.had(note.name):
                 await steps.sequencer.store(note, is_event=False)
     if not (plan.missed or plan.knows_more):

@@ -10,7 +10,7 @@ order. The undoing's replay notes them, and the rerun copies the notes.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from functools import cached_property
 from typing import Final
 
@@ -19,6 +19,7 @@ import msgspec
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.step import NOTE, StepDone
 from flowfabric.worker.attempt import Attempt, handled_error
+from flowfabric.worker.call_names import Use
 from flowfabric.worker.journal import DETOUR, Journal
 from flowfabric.worker.replay.sequencer import Sequencer
 
@@ -26,21 +27,6 @@ NOTE_BYTES: Final = 256 * 1024
 """A further entry begins after so many."""
 DETOURS_MAX: Final = 16
 """Of one plain name: how many the handler comes to with one of them."""
-
-
-class Use(msgspec.Struct, array_like=True):
-    """One use of a numbered name."""
-
-    plain: str
-    number: str
-    """The name with its number."""
-    is_first: bool
-    """False if a call had the number before, and has given it up."""
-    digest: str = ""
-    call: str = ""
-    """The name under which the run has the call with that digest."""
-    items: tuple[str, ...] = ()
-    """Short digests of the items of a `map`."""
 
 
 class _Earlier:
@@ -102,12 +88,10 @@ class Detours:
         if self._run.is_branched:
             self._in_branches.setdefault(name, len(self._uses))
 
-    def find_beside(self, undone: Collection[str], kept: Container[str]) -> list[Use]:
-        """Return the uses in branches since undone work began in one, of the plain names that keep a result."""
+    def find_beside(self, undone: Container[str]) -> list[Use]:
+        """Return the uses in branches since undone work began in one."""
         start = min((at for name, at in self._in_branches.items() if name in undone), default=len(self._uses))
-        uses = [(use, use.call or use.number) for use, _ in self._uses[start:]]
-        plains = {use.plain for use, name in uses if name in kept and name not in undone}
-        return [use for use, _ in uses if use.plain in plains]
+        return [use for use, _ in self._uses[start:]]
 
     def use(self, plain: str, number: str) -> Use | None:
         """Note that the handler takes a numbered name. None before any error: digests take time."""
