@@ -48,7 +48,14 @@ async def clean_up(ctx, name):
         raise
 
 
+async def nest_and_fail(ctx, name):
+    await work()
+    await nest(ctx, name)
+    fail_once(ctx, name)
+
+
 WAYS = {
+    "inner step of a failed one": lambda ctx, name: ctx.step(name, nest_and_fail, ctx, name),
     "cleanup of a failed attempt": clean_up,
     "inbox": lambda ctx, name: ctx.inbox("user").get(timeout=60),
     "signal": lambda ctx, name: ctx.wait_for_signal(name, timeout=60),

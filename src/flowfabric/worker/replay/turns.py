@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from flowfabric.contract.relations import called_by
-from flowfabric.contract.step import StepInfo
+from flowfabric.contract.step import StepInfo, name_inside
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.replay.timers import TimerId
 from flowfabric.worker.step_records import is_budget_question, is_requested
@@ -44,6 +44,8 @@ class Expectation(NamedTuple):
 def expect_steps(kept: StoredJournal) -> dict[str | TimerId, Expectation]:
     """Return the stored events by name, without timers."""
     ends = sorted(step.finished_at_ms for step in kept.steps.values())
+    # The pauses of older entries include the time of undone steps.
+    undone_at_ms = max((record.at_ms for record in kept.undone.values()), default=0)
     expected: dict[str | TimerId, Expectation] = {}
     skipped = kept.find_inside_finished() | kept.passed_over
     for name, step in kept.steps.items():
@@ -54,8 +56,10 @@ def expect_steps(kept: StoredJournal) -> dict[str | TimerId, Expectation]:
             continue  # the wait for a call, whose result is requested instead
         began_ms = step.started_at_ms or (waitpoint.created_at_ms if waitpoint is not None else 0)
         before = bisect_right(ends, began_ms)
-        pause_s = (began_ms - ends[before - 1]) / 1_000 if before else 0.0
-        patience_s = PATIENCE_MIN_S + PATIENCE_FACTOR * pause_s if is_requested(step) else 0.0
+        pause_s = (began_ms - ends[before - 1]) / 1_000 if before and began_ms > undone_at_ms else 0.0
+        # An inner step is requested only after the replay, when its outer one begins again.
+        is_awaited = is_requested(step) and name_inside(name) not in kept.steps
+        patience_s = PATIENCE_MIN_S + PATIENCE_FACTOR * pause_s if is_awaited else 0.0
         expected[name] = Expectation(stored_turn(step), patience_s)
     return expected
 
