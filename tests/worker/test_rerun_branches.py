@@ -199,12 +199,16 @@ async def test_each_call_gets_its_own_result_and_is_paid_once(ff, seed: int) -> 
     assert not wrong, (branches, pauses, begins_anew)
 
 
-async def test_registrations_that_an_earlier_version_stored_out_of_turn_count_once(ff, monkeypatch) -> None:
+@pytest.mark.parametrize("seconds", [1.5, 3.5, 60])
+async def test_registrations_that_an_earlier_version_stored_out_of_turn_count_once(
+    ff, monkeypatch, seconds
+) -> None:
     chance.seed(0)
     with monkeypatch.context() as earlier:
         earlier.setattr(Undos, "choose_name", lambda _, task, *__: task)
         run = await ff.submit(orders, [["own"]] * 6)
-        await ff.advance(minutes=1)
+        await ff.advance(seconds=seconds)
+    await ff.advance(minutes=1)
     await run.cancel()
     await ff.advance(minutes=1)
     assert [*held.values()] == [0] * 6

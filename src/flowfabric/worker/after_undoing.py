@@ -220,7 +220,7 @@ def warn_of_kept(run: Attempt, steps: Sequence[StepInfo], again: Container[str])
     """Name the results that a rerun keeps behind a step that it repeats. Only the task's author knows if they hold."""
     results = [step.name for step in steps if step.outcome == "done" and not step.is_note]
     first, *later = [*dropwhile(lambda name: name not in again, results)] or [""]
-    if kept := [name for name in later if name not in again]:
+    if kept := [name for name in later if name not in again and called_by(name) is None]:
         names = ", ".join(map(repr, kept[:NAMED_MAX])) + ", ..." * (len(kept) > NAMED_MAX)
         TaskLog(run).warning(
             f"{first!r} was undone and is done again, but later results and answers are kept: {names}. If one of "

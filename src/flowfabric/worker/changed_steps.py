@@ -281,6 +281,8 @@ def warn(run: Attempt, error: BaseException | None) -> None:
                 "may differ: ctx.first stores a choice"
             )
             break
+    if kept.repeated.intersection(steps.new) - steps.names:
+        return  # the task may come to the rest when its undone work has ended
     for are_waits, begun in ((False, steps.new), (True, steps.new_waits)):
         names = (tried_name(name, steps.names) for name in begun if not name.endswith(_QUESTION))
         new = [name for name in names if name not in steps.decided and name not in kept.repeated]
