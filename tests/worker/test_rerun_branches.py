@@ -155,6 +155,8 @@ async def orders(ctx: Context, branches: list[list[str]], begins_anew: bool = Fa
                 swapped.append(str(error))
 
     await asyncio.gather(*(branch(*each) for each in enumerate(branches)))
+    if "first" in str(branches):  # it may get the number that a loser has given up
+        await branch(len(branches), ["quote"])
     if begins_anew:
         await ctx.begin_anew(branches=[])
     await ctx.wait_for_signal("confirmed")

@@ -66,6 +66,8 @@ class Detours:
         """By the names of failures, timeouts and cancels: the number of uses before."""
         self._in_branches: Final[dict[str, int]] = {}
         """The same for the names that an undoing's replay has requested while it had branches."""
+        self._last_in_branch: Final[dict[str, int]] = {}
+        """By plain name: the position of its last use in a branch."""
         self._reached: Final[dict[tuple[str, str], list[str]]] = {}
         """By plain name and digest: the calls of the detours that the handler has come to."""
         self._maps: Final[list[Use]] = []
@@ -89,19 +91,18 @@ class Detours:
             self._in_branches.setdefault(name, len(self._uses))
 
     def find_beside(self, undone: Container[str]) -> list[Use]:
-        """Return the uses in branches since undone work began in one."""
+        """Return the uses since undone work began in a branch, of the plain names that branches have used since."""
         start = min((at for name, at in self._in_branches.items() if name in undone), default=len(self._uses))
-        return [use for use, _ in self._uses[start:]]
+        return [use for use, _ in self._uses[start:] if self._last_in_branch.get(use.plain, -1) >= start]
 
     def use(self, plain: str, number: str) -> Use | None:
         """Note that the handler takes a numbered name. None before any error: digests take time."""
         is_first, handled = number not in self._numbers, handled_error()
         self._numbers.add(number)
-        if self._run.is_past:
-            if not (self._in_branches and self._run.is_branched):
-                return None
-        elif handled is None and not self._forks and not self._uses:
+        if handled is None and not (self._forks or self._uses or self._in_branches):
             return None
+        if self._run.is_branched:
+            self._last_in_branch[plain] = len(self._uses)
         if self._sequencer.is_ending:  # a leftover branch begins nothing, and may get another one's number
             return None
         self._uses.append((use := Use(plain, number, is_first), handled))
