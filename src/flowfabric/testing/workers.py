@@ -57,7 +57,7 @@ class Workers:
             await self._add(self._app, ids.DEFAULT_NAMESPACE, ())
 
     async def claim(self) -> bool:
-        """Begin the runs that can be claimed now, stop the ones that were taken away, and say whether there were any."""
+        """Begin the runs that can be claimed now, stop the lost ones, and say whether there were any."""
         async with self._turn:
             await self._start()
             if any([await self._has_lost_runs(worker) for worker in self._started if worker.running]):
