@@ -158,10 +158,10 @@ def _has_gone_on(run: Attempt, journal: Journal, undoing: ExecutionInfo) -> bool
 
 def _keeps(journal: Journal, name: str, undoer: ExecutionInfo) -> bool:
     """Say whether a rerun keeps a step or call. A rerun from a step makes all anew that come after it."""
+    if 0 < life_of(name) <= journal.earlier or journal.calls_since_ms <= undoer.created_at_ms:
+        return True
     names = {name, name_came(name)}
-    is_before = any(names & {step.name, short_name(step.name)} for step in journal.steps)
-    is_of_earlier_life = 0 < life_of(name) <= journal.earlier
-    return is_before or is_of_earlier_life or journal.calls_since_ms <= undoer.created_at_ms
+    return any(names & {step.name, short_name(step.name)} for step in journal.steps)
 
 
 async def _has_undone_any(stores: Stores, undoer: Undoer) -> bool:
