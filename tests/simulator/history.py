@@ -102,10 +102,14 @@ class History(logging.Handler):
     def requested(self, *names: str) -> list[Any]:
         return [command for _, name, command in self.requests if name in names]
 
-    def submitted_by_tasks(self) -> set[str]:
-        return {
-            call.reply.child_id for call in self.called("flow.call") if call.is_ok and call.command.outlives
+    def submitted_by_tasks(self, outcome: Any) -> set[str]:
+        """Also the runs of submits without an answer, such as the losers of `ctx.first`."""
+        answered = {
+            call.reply.child_id: call.command.outlives for call in self.called("flow.call") if call.is_ok
         }
+        submitters = {each.execution_id for each in self.requested("flow.call") if each.outlives}
+        below = {name: True for name, run in outcome.runs.items() if run.info.flow_id in submitters}
+        return {name for name, outlives in (below | answered).items() if outlives}
 
     @contextlib.contextmanager
     def during(self, fault: str) -> Iterator[None]:

@@ -88,7 +88,9 @@ def check_results(outcome: Outcome, history: History) -> None:
         if note.state not in (None, run.state) or is_foreign:
             history.violate("a client gets another end", (note, run.result), note.run)
         known_at = max(note.began, outcome.seconds(run.info.completed_at_ms))
-        if _is_prompt(history, note.t - LATE_S, note.t) and note.t > known_at + LATE_S:
+        # A long poll that the network has lost is repeated only after its time.
+        may_be_lost = history.had("lossy_network", since=note.began, until=note.t)
+        if _is_prompt(history, note.t - LATE_S, note.t) and note.t > known_at + LATE_S and not may_be_lost:
             history.violate("a client hears of an end late", (note, run.info), note.run)
 
 

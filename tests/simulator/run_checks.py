@@ -311,7 +311,7 @@ def check_children(outcome: Outcome, history: History) -> None:
     if not outcome.is_clock_steady or history.requested("flow.cancel"):
         return
     outages = ("kill_server", "freeze_server", "store_away", "full_disk", "unknown_commits", "slow_store")
-    submitted = history.submitted_by_tasks()
+    submitted = history.submitted_by_tasks(outcome)
     for run_id, run in outcome.runs.items():
         caller = outcome.runs.get(run.info.flow_id)
         if caller is None or caller.state != "cancelled" or run_id in submitted or not run.is_of_task:
@@ -401,7 +401,7 @@ def check_undoing(outcome: Outcome, history: History) -> None:
                 unknown = NEVER if event == "promised" else -1.0
                 first_at[note.run, event, note.name] = unknown if is_replayed else note.t
                 names[note.run][event].append(note.name)
-    submitted, by_callers = history.submitted_by_tasks(), _undone_by_callers(history)
+    submitted, by_callers = history.submitted_by_tasks(outcome), _undone_by_callers(history)
     for run, of_run in names.items():
         promised, undone = of_run["promised"], of_run["undone"]
         is_to_be_undone = _is_to_be_undone(outcome, submitted, by_callers, run)

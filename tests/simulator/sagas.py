@@ -388,18 +388,10 @@ def check_results(outcome: Any, history: History) -> None:
             history.violate("a result has a released booking", sorted(gone), top.info.execution_id)
 
 
-def _find_submitted(outcome: Any, history: History) -> set[str]:
-    """Add the runs of submits without an answer, such as the losers of `ctx.first`."""
-    answered = {call.reply.child_id for call in history.called("flow.call") if call.is_ok}
-    submitters = {each.execution_id for each in history.requested("flow.call") if each.outlives}
-    below = {name for name, run in outcome.runs.items() if run.info.flow_id in submitters}
-    return history.submitted_by_tasks() | (below - answered)
-
-
 def check_releases(outcome: Any, history: History) -> None:
     """A booking is in its saga's result, or a failed undoing shows it, or it is released: without faults once."""
     released = Counter(note.booking for note in history.notes["released"])
-    submitted = _find_submitted(outcome, history)
+    submitted = history.submitted_by_tasks(outcome)
     from_steps = {each.execution_id for each in history.requested("execution.replay") if each.from_step}
     by_hand = {each.execution_id for each in history.requested("execution.replay")}
     undoings = sorted(outcome.runs.values(), key=lambda each: each.info.created_at_ms)
@@ -439,7 +431,7 @@ def check_releases(outcome: Any, history: History) -> None:
 def check_paid_twice(outcome: Any, history: History) -> None:
     """Nothing is booked again before its earlier booking is released, or that is refused."""
     by_hand = {each.execution_id for each in history.requested("execution.replay")}
-    on_their_own = _find_submitted(outcome, history)
+    on_their_own = history.submitted_by_tasks(outcome)
     tried_at = {note.booking: note.t for note in reversed(history.notes["releasing"])}
     for top, ids in _sagas(outcome, history):
         last: dict[str, str] = {}

@@ -11,7 +11,7 @@ import json
 import random
 from collections.abc import Iterable
 
-from tests.simulator import chats, meetings, sagas, second_tries, successes
+from tests.simulator import chats, meetings, pipelines, sagas, second_tries, successes
 from tests.simulator.bounds import SMALL
 from tests.simulator.clients import ON_NAMESPACES, ON_RUNS
 from tests.simulator.cooperating import COOPERATING
@@ -141,6 +141,7 @@ def _draw(seed: str) -> list[Event]:
         *_stragglers(seed, kinds, items),
         *_revived(seed, kinds, items),
         *second_tries.draw(seed, kinds, items),
+        *pipelines.draw(seed, kinds),
         *_crashing(seed, kinds, items),
         *_scheduling(seed),
         *_hammered(seed, kinds, items),

@@ -98,6 +98,7 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
                 run_id in revoked or (run_id, event.lease_epoch) not in started
             )
             is_excused = is_stuck or event.lease_id in overtaken or worker in gone | history.silenced
+            is_excused |= run_id in revoked and history.had("clock_jump")  # a revoke gives no time to renew
             at = outcome.seconds(event.at_ms) if outcome.is_clock_steady else 0
             is_excused |= history.had("lossy_network", since=at - LEASE_TTL_S - 2)
             if (
@@ -459,6 +460,11 @@ def check_warnings(outcome: Outcome, history: History) -> None:
         for each in history.requested("execution.replay")
         for run in [*outcome.lineage(each.execution_id)][0 if each.from_step else 1 :]
     }
+    callers_of_reruns = {  # also of runs that retention has removed
+        call.command.execution_id
+        for call in history.called("flow.call")
+        if call.is_ok and outcome.was_rerun(call.reply.child_id)
+    }
     for line in history.warnings:
         found = re.search(r"event=['\"]([^=]* [^=]* [^=]* .*) execution_id='([^']+)'", line)
         if not found or not outcome.knows_its_steps(found[2]) or _has_changed(history, found[2]):
@@ -475,7 +481,14 @@ def check_warnings(outcome: Outcome, history: History) -> None:
             "was undone(,| and is)|the rerun does not come to its|undone work", found[1]
         ) and outcome.was_rerun(found[2]):
             continue
-        if "has run again since this task got" in found[1] and found[2] in with_new_values:
+        if (
+            "has run again since this task got" in found[1]
+            and found[2] in with_new_values | callers_of_reruns
+        ):
+            continue
+        if (source := re.match(r"its input has a new result of (\S+),", found[1])) and outcome.was_rerun(
+            source[1]
+        ):
             continue
         is_idle = "at asyncio.sleep (loop.py" in found[1] and history.counts[found[2], "note idles"]
         is_limited = "the time limit in line" in found[1] and history.counts[found[2], "note limits"]

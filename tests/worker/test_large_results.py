@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator
+from itertools import starmap
 
 import pytest
 
-from flowfabric import App, Client, Context, connect
+from flowfabric import App, Client, Context, PermanentError, connect
 from flowfabric.contract import limits
 from flowfabric.server.run import running
 from flowfabric.worker import Worker, calls
 from tests.worker.rig import Rig, opened
 
 app = App("pages")
+withdrawn: list[tuple[int, int]] = []
 SIZE = 700_000
 PAGES = limits.MERGED_BYTES_MAX // SIZE + 2
 
@@ -85,3 +88,41 @@ async def test_of_many_calls(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
         run = await Client(rig.stores).submit(one_by_one, 6)
         assert await run.result(timeout="60s") == 6 * 1_002
         assert sum(len(step.value) > 999 for step in await run.steps() if isinstance(step.value, str)) == 2
+
+
+@app.task
+async def summarize(page: int) -> int:
+    return page
+
+
+@app.task
+async def digest(ctx: Context, sizes: list[int], undoes: bool) -> list[int]:
+    async def branch(page: int, size: int) -> int:
+        await ctx.call(fetch, page, size)
+        summary = await ctx.call(summarize, page)
+        await ctx.undo("summarize", lambda: withdrawn.append((page, summary)))
+        return summary
+
+    summaries = await asyncio.gather(*starmap(branch, enumerate(sizes)))
+    await ctx.sleep("again from the top", 1)
+    if undoes:
+        raise PermanentError("not wanted")
+    return summaries
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    withdrawn.clear()
+    return app
+
+
+@pytest.mark.parametrize("undoes", [False, True])
+async def test_a_result_that_is_read_again_keeps_its_place_among_branches(ff, undoes: bool, caplog) -> None:
+    """Else the branches take the numbers of their next calls in another order, and get each other's results."""
+    sizes = [SIZE, 1] * 10
+    run = await ff.submit(digest, sizes, undoes)
+    await ff.advance(seconds=5)
+    if undoes:
+        assert sorted(withdrawn) == [(page, page) for page in range(len(sizes))]
+    else:
+        assert await run.result() == [*range(len(sizes))] and not caplog.messages

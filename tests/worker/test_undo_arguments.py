@@ -131,3 +131,19 @@ async def test_a_name_of_no_step_gets_a_warning(ff, name, caplog) -> None:
     assert ["ctx.undo('refund') names no step" in line for line in caplog.messages] == [True] * (
         name == "refund"
     )
+
+
+@app.task
+async def gives_up(ctx: Context) -> None:
+    async def branch() -> None:
+        await ctx.undo("pay", refund, [])
+        await ctx.step("pay", pay, "a")
+
+    async def cached() -> None: ...
+
+    await ctx.first("price", paid=branch(), cached=cached())
+
+
+async def test_a_branch_that_is_cancelled_before_its_step_gets_no_warning(ff, caplog) -> None:
+    await (await ff.submit(gives_up)).result()
+    assert not paid and not caplog.messages

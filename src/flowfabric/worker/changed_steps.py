@@ -286,6 +286,7 @@ def warn(run: Attempt, error: BaseException | None) -> None:
     for are_waits, begun in ((False, steps.new), (True, steps.new_waits)):
         names = (tried_name(name, steps.names) for name in begun if not name.endswith(_QUESTION))
         new = [name for name in names if name not in steps.decided and name not in kept.repeated]
+        new = [name for name in new if name_given_up(name, 1) not in kept.steps]
         left = left_of(steps, are_waits=are_waits)
         if new and left:
             name, former = new[0], tried_name(left[0], kept.steps)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-import sys
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
@@ -31,6 +30,7 @@ from flowfabric.worker.replay.turns import (
     Turn,
     expect_steps,
     find_patience_s,
+    just_before,
     stored_turn,
 )
 from flowfabric.worker.replay.writes import Write, pop_batch
@@ -169,8 +169,15 @@ class Sequencer:
         is_next = next(iter(self._expected), None) == name and self._next_waiter() is None
         if self._is_replaying and not is_next and not self.is_ending:
             self._is_sequential = False
-            turn = NEW if entry is None else (0, entry.turn[1] - 1, sys.maxsize)
+            turn = NEW if entry is None else just_before(entry.turn)
             await self._enqueue(turn, 0, "", is_own=False, is_call=False)
+
+    def wait_for_earlier(self, step: StepInfo) -> asyncio.Future[None]:
+        """Return a future that is done when the turn of a stored event is the next one."""
+        is_own = asyncio.current_task() is self._run.own_task
+        return self._enqueue(
+            just_before(stored_turn(step)), step.number, step.name, is_own=is_own, is_call=False
+        )
 
     def skip(self, name: str) -> None:
         """Expect no request for an entry. Else a concurrent handler waits for it at each start."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from bisect import bisect_right
 from collections.abc import Mapping
 from typing import Final, NamedTuple
@@ -27,6 +28,11 @@ LAST: Final[Turn] = (3,)
 def stored_turn(step: StepInfo) -> Turn:
     """Return the turn of a stored event."""
     return (0, step.turn or step.number)
+
+
+def just_before(turn: Turn) -> Turn:
+    """Return the last turn before that of a stored event."""
+    return (0, turn[1] - 1, sys.maxsize)
 
 
 def arrival_turn(at_ms: int) -> Turn:
