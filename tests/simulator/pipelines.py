@@ -1,6 +1,6 @@
 """Branches that do like work side by side, so that their events share turns.
 
-Each takes a numbered name after each item. If a later start has another order, it gets another branch's result.
+Each takes numbered names between its items. If a later start has another order, it gets another branch's result.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ BRANCH = "@"
 
 def draw(seed: str, kinds: list[str]) -> list[Event]:
     chance = random.Random(f"{seed}/pipelines")
-    if chance.random() >= 0.3:
+    if chance.random() >= 0.25:
         return []
     return [*draw_run(Drawer(chance, kinds, ["step"]), "p0"), *draw_setup(chance)]
 
@@ -57,10 +57,9 @@ def _draw_branch(drawer: Drawer) -> Item:
     items = []
     for stage in range(drawer.chance.randint(1, 2)):
         place = f"p.{BRANCH}.{stage}"
-        work = drawer.item(drawer.chance.choice(WORK), place, 1)
-        if work["do"] == "wait":
-            work.setdefault("timeout", 1)
+        for number, do in enumerate(drawer.chance.choices(WORK, k=drawer.chance.randint(1, 2))):
+            items.append(({"timeout": 1} if do == "wait" else {}) | drawer.item(do, f"{place}.{number}", 1))
         step = {"do": "step", "name": f"step{place}n", "seconds": 0, "unique": 1}
         call = {"do": "call", "name": f"call{place}n", "how": "call", "unnamed": 1, "catch": 0}
-        items += [work, drawer.chance.choice([step, call | {"kinds": ["simple"], "plans": [[]]}])]
+        items.append(drawer.chance.choice([step, call | {"kinds": ["simple"], "plans": [[]]}]))
     return {"do": "series", "name": f"seriesp.{BRANCH}", "items": items}
