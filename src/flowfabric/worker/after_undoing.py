@@ -25,12 +25,13 @@ from flowfabric.contract.step import (
     StepInfo,
     StepList,
     find_outer_step,
+    name_came,
     short_name,
 )
 from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.call_names import Use, with_number
 from flowfabric.worker.errors import PermanentError
-from flowfabric.worker.step_records import name_came, undone_by
+from flowfabric.worker.step_records import undone_by
 from flowfabric.worker.task_output import TaskLog
 from flowfabric.worker.undone import (
     BRANCHES,
@@ -216,7 +217,7 @@ async def read_branches(
     ]
 
 
-def warn_of_kept(run: Attempt, steps: Sequence[StepInfo], again: Container[str]) -> None:
+def warn_of_kept(run: Attempt, steps: Collection[StepInfo], again: Container[str]) -> None:
     """Name the results that a rerun keeps behind a step that it repeats. Only the task's author knows if they hold."""
     results = [step.name for step in steps if step.outcome == "done" and not step.is_note]
     first, *later = [*dropwhile(lambda name: name not in again, results)] or [""]

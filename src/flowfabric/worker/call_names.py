@@ -71,6 +71,7 @@ class CallNames:
         """The keys whose wait has ended in this start. A call that is cut off after that waits no second time."""
         self.take_failures: set[str] = set()
         """The names of the maps that return the failures of their members."""
+        self.warnings: set[str] = set()
         self.has_any: bool = False
         """Whether the handler has called or submitted a task."""
         self.result_bytes: int = 0

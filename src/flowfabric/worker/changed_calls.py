@@ -106,9 +106,14 @@ async def warn_if_changed(
 ) -> None:
     """Warn in the run's log if a call differs from its run."""
     if change := await _find_change(steps, members, child_id):
-        TaskLog(steps.run).warning(
-            f"{describe_change(name, change)}. The task gets the result for the former ones"
-        )
+        warn_once(steps, f"{describe_change(name, change)}. The task gets the result for the former ones")
+
+
+def warn_once(steps: Steps, message: str) -> None:
+    """Warn once in a start, which may look a call up several times."""
+    if message not in steps.calls.warnings:
+        steps.calls.warnings.add(message)
+        TaskLog(steps.run).warning(message)
 
 
 async def _find_change(steps: Steps, members: Sequence[FlowMember], child_id: ExecutionId) -> str:

@@ -19,7 +19,7 @@ from flowfabric.contract import limits
 from flowfabric.contract.errors import FlowFabricError, Misuse
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.relations import UNDOES_TAG, called_by, end_key
-from flowfabric.contract.step import NOTE, StepDone, StepInfo, name_inside, short_name
+from flowfabric.contract.step import NOTE, StepDone, StepInfo, name_came, name_inside, short_name
 from flowfabric.parameters import signature_of
 from flowfabric.worker.attempt import Attempt, handled_error
 from flowfabric.worker.in_step import SCOPE
@@ -28,7 +28,6 @@ from flowfabric.worker.step_names import name_for_step
 from flowfabric.worker.step_records import (
     check_is_text,
     is_budget_question,
-    name_came,
     name_given_up,
     tried_name,
 )
@@ -256,6 +255,15 @@ def question_about(name: str, former: str) -> tuple[str, str]:
 def renaming(name: str, former: str) -> StepDone:
     """Return the entry that records a step's former name."""
     return StepDone(name=_beside(name, _FORMER), payload=Payload(msgspec.json.encode(former), NOTE))
+
+
+def warn_if_called_before(steps: Steps, name: str) -> None:
+    """Warn of a step in the place of a call with a large result. Only a call can read that."""
+    kept = steps.journal.kept
+    if kept is not None and kept.steps and kept.large_call(name) is not None:
+        TaskLog(steps.run).warning(
+            f"step {name!r} runs, although a call of that name has succeeded: its result was too large to store"
+        )
 
 
 def warn(run: Attempt, error: BaseException | None) -> None:

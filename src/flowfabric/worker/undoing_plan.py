@@ -17,7 +17,7 @@ from flowfabric.contract import limits
 from flowfabric.contract.attempt import AttemptDescribe
 from flowfabric.contract.execution import ExecutionSnapshot
 from flowfabric.contract.states import AttemptRecordState, PublicState
-from flowfabric.contract.step import StepInfo
+from flowfabric.contract.step import StepInfo, name_came
 from flowfabric.worker import kept_undos
 from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.call_names import with_number
@@ -25,7 +25,7 @@ from flowfabric.worker.ended_handler import EndedHandler
 from flowfabric.worker.errors import InputError
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.kept_undos import Undo
-from flowfabric.worker.step_records import name_came, name_to_undo, undone_by
+from flowfabric.worker.step_records import name_to_undo, undone_by
 from flowfabric.worker.steps import steps_of
 from flowfabric.worker.task import AnyTask
 from flowfabric.worker.task_output import TaskLog

@@ -12,8 +12,8 @@ from flowfabric.contract.execution import ExecutionInfo, ExecutionSnapshot
 from flowfabric.contract.flow import MemberInfo
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.states import PublicState, TerminalOutcome
-from flowfabric.contract.step import UNDOER, StepInfo
-from flowfabric.worker.step_records import name_came, tried_name
+from flowfabric.contract.step import UNDOER, StepInfo, name_came
+from flowfabric.worker.step_records import tried_name
 from flowfabric.worker.undoing_plan import Plan, Undoable
 from flowfabric.worker.undone import undone_name
 

@@ -24,12 +24,13 @@ from flowfabric.contract.step import (
     StepList,
     find_outer_step,
     find_outer_steps,
+    name_came,
     short_name,
 )
 from flowfabric.payloads.reading import read_steps
 from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.members import read_members, tasks_in
-from flowfabric.worker.step_records import failed_names, name_came, tried_name, undone_by
+from flowfabric.worker.step_records import failed_names, tried_name, undone_by
 
 NOT_KEPT: Final = " [earlier]"
 """Ends the name of a call from before its run began anew, if the steps of that time are not kept."""

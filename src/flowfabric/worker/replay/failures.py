@@ -21,7 +21,7 @@ from flowfabric.worker.raised import failure_behind
 from flowfabric.worker.replay.detours import Detours
 from flowfabric.worker.replay.sequencer import Sequencer
 from flowfabric.worker.replay.timers import EXPIRED, Timer, timer_behind
-from flowfabric.worker.step_records import StepFailed, TooLateAgain, is_given_up
+from flowfabric.worker.step_records import StepFailed, TooLateAgain, is_given_up, is_large_call
 
 
 class _UnsavedFailure(msgspec.Struct, eq=False):
@@ -160,7 +160,7 @@ class Failures:
         unsaved, self._unsaved = self._unsaved, []
         for each in unsaved:
             self._sequencer.causes.append((each.error, each.name))
-            if each.name not in kept.steps:
+            if each.name not in kept.steps or is_large_call(kept.steps[each.name]):
                 if is_given_up(each.name):  # it is forgotten with its timer
                     self._sequencer.open_entries.append(each.name)
                 self._saving = self._sequencer.store(each.describe(), is_event=is_event and each.needs_turn)

@@ -16,7 +16,7 @@ from itertools import count, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from flowfabric.contract.relations import called_by
-from flowfabric.contract.step import StepDone
+from flowfabric.contract.step import StepDone, StepInfo, name_came
 from flowfabric.deadlines import cancels_of
 from flowfabric.worker.branches import start_aside
 from flowfabric.worker.journal import StoredJournal
@@ -501,8 +501,9 @@ class Sequencer:
             await self._countdown
         if self._busy or self._calls:
             await self._end_calls()
-        # A result that is read again is stored again, and has had its turn.
-        if self._waiters and not any(step and self._journal.had(step.name) for step, _ in batch):
+        # The large result of a call that was rerun is noted again, and has had its turn.
+        names = (step.name.removesuffix(name_came("")) for step, _ in batch if step)
+        if self._waiters and not any(map(self._journal.had, names)):
             await self._give_late_turns()
         if self._steps.running > len(stored):  # the next turn may follow at once
             self._let_handler_run()

@@ -1,0 +1,140 @@
+"""A call whose result is too large to store with the steps behaves like any other call."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from functools import partial
+
+import pytest
+
+from flowfabric import App, Context
+from flowfabric.client.facade import Client
+from flowfabric.contract.states import PublicState
+from flowfabric.contract.suspension import SuspensionList
+from flowfabric.worker import Worker, calls
+from flowfabric.worker.history import read_history
+from flowfabric.worker.history_check import play
+from tests.worker.rig import Rig, until
+from tests.worker.test_changed_steps import log_of
+
+done: Counter[str] = Counter()
+
+
+@pytest.fixture(autouse=True)
+def no_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FF_WAITPOINT_HMAC_SECRET", "s" * 32)
+    monkeypatch.setattr(calls, "KEPT_BYTES_MAX", 0)
+    done.clear()
+
+
+async def render(label: str) -> str:
+    done[label] += 1
+    return f"{label} {done[label]}"
+
+
+def version(name: str, *, is_step: bool = False, **options) -> App:
+    """Make a version that renders a page under this name, and waits twice."""
+    app = App("print")
+    task = app.task(render, keep="1m")
+
+    @app.task(**options)
+    async def book(ctx: Context) -> list[str]:
+        cover = await ctx.step("cover", render, "cover")
+        page = await (ctx.step(name, render, "page") if is_step else ctx.call(task.using(name=name), "page"))
+        await ctx.wait_for_signal("review")
+        await ctx.wait_for_signal("last")
+        return [cover, page, await ctx.step("index", render, "index")]
+
+    return app
+
+
+async def answer(rig: Rig, run, *keys: str, name: str = "approved") -> None:
+    async def waits_for(key: str) -> bool:
+        waits = (await rig.stores.suspension.list(SuspensionList())).suspensions
+        return any(each.key == key for wait in waits for each in wait.waitpoints)
+
+    for key in keys:
+        await until(partial(waits_for, key))
+        await rig.answer(run.id, key, name=name)
+
+
+async def begun(rig: Rig, name: str = "old"):
+    """Return a run that has its page, and waits for its review."""
+    async with Worker(rig.stores, version(name)):
+        run = Client(rig.stores).run(await rig.submit("book"))
+        await answer(rig, run, "review")
+        await rig.until_state(run.id, PublicState.SUSPENDED)
+    return run
+
+
+async def test_a_new_name_gets_a_warning(rig: Rig) -> None:
+    run = await begun(rig)
+    async with Worker(rig.stores, version("new")):
+        await rig.answer(run.id, "last")
+        assert await run.result(timeout="20s") == ["cover 1", "page 2", "index 1"]
+    assert "'new' is new, and nothing asks any more for 'old'" in await log_of(rig, run.id)
+
+
+@pytest.mark.parametrize(("decision", "page"), [("approved", "page 1"), ("rejected", "page 2")])
+async def test_a_person_decides_about_a_new_name(rig: Rig, decision: str, page: str) -> None:
+    run = await begun(rig)
+    async with Worker(rig.stores, version("new", on_changed_steps="ask")):
+        await rig.answer(run.id, "last")
+        await answer(rig, run, "new: new or renamed", name=decision)
+        assert await run.result(timeout="20s") == ["cover 1", page, "index 1"]
+
+
+@pytest.mark.parametrize("name", ["old", "new"])
+async def test_a_check_finds_a_new_name(rig: Rig, name: str) -> None:
+    run = await begun(rig)
+    history = await read_history(rig.stores, run.id, (await rig.describe(run.id)).created_at_ms + 1_000)
+    verdict = await asyncio.to_thread(play, history, version(name).tasks["book"])
+    assert (verdict.outcome == "goes_on", "'old'" in verdict.message) == (name == "old", name == "new")
+
+
+async def test_a_step_in_its_place_runs_with_a_warning(rig: Rig) -> None:
+    """Only a call can read the result of a run."""
+    run = await begun(rig)
+    async with Worker(rig.stores, version("old", is_step=True)):
+        await rig.answer(run.id, "last")
+        assert await run.result(timeout="20s") == ["cover 1", "page 2", "index 1"]
+    assert (await log_of(rig, run.id)).startswith(
+        "step 'old' runs, although a call of that name has succeeded"
+    )
+
+
+@pytest.mark.parametrize("name", ["page", "p" * 120])
+async def test_a_rerun_begins_at_it(rig: Rig, name: str) -> None:
+    run = await begun(rig, name)
+    async with Worker(rig.stores, version(name)):
+        await rig.answer(run.id, "last")
+        await run.result(timeout="20s")
+        await run.rerun(from_step=name)
+        await answer(rig, run, "review", "last")
+        assert await run.result(timeout="20s") == ["cover 1", "page 2", "index 2"]
+
+
+app = App("print")
+brief = app.task(render, keep="1m")
+
+
+@app.task
+async def reprint(ctx: Context) -> list[str]:
+    page = await ctx.call(brief, "page")
+    return [page, await ctx.step("index", render, "index")]
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    return app
+
+
+async def test_a_rerun_warns_if_retention_has_removed_its_run(ff, caplog) -> None:
+    run = await ff.submit(reprint)
+    await run.result()
+    await ff.advance(hours=1)
+    await ff.client.run(run.id).rerun(from_step="index")
+    assert await run.result() == ["page 2", "index 2"]
+    before, after = caplog.messages
+    assert "retention has removed its run" in before and "gets another result" in after
