@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from flowfabric import App, Context
+from flowfabric import App, Context, StepFailed
 from flowfabric.contract import limits
 from flowfabric.worker import kept_undos
 from tests.worker.travel import book, both, broken, happened, release, undone
@@ -96,3 +96,34 @@ async def test_a_failed_function_stays_reported_until_a_rerun_comes_to_it(ff) ->
         await run.rerun()
     assert ends == ["failed", "failed", "failed", "completed"]
     assert happened.count("book flight") == happened.count("release flight") == 1
+
+
+async def book_once_full(what: str) -> str:
+    if "full" not in happened:
+        happened.append("full")
+        raise ConnectionError("try later")
+    return await book(what)
+
+
+@app.task(retries=1)
+async def with_fallback(ctx: Context, before: int) -> None:
+    for number in range(before):
+        await both(ctx, f"seat {number}")
+    try:
+        await ctx.undo("flight", release, await ctx.step("flight", book_once_full, "flight"))
+    except StepFailed:
+        await both(ctx, "lounge")
+        raise
+    await ctx.wait_for_signal("confirmed")
+
+
+@pytest.mark.parametrize(("stored_max", "before"), [(0, 0), (2, 1), (2, 2), (2, 5)])
+async def test_a_function_that_only_a_failed_attempt_came_to(ff, monkeypatch, stored_max, before) -> None:
+    monkeypatch.setattr(kept_undos, "COUNT_MAX", stored_max)
+    run = ff.client.run((await ff.submit(with_fallback, before)).id)
+    await ff.advance(minutes=5)
+    happened.remove("full")
+    await run.cancel()
+    await ff.advance(seconds=1)
+    seats = [f"release seat {number}" for number in reversed(range(before))]
+    assert undone() == ["release flight", "release lounge", *seats]

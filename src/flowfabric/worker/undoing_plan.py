@@ -41,7 +41,7 @@ from flowfabric.worker.undone import (
 )
 
 ATTEMPTS_MAX: Final = 10
-"""Earlier attempts that are replayed to find local functions."""
+"""Earlier attempts that are replayed to find local functions, and registrations that had no room."""
 ALL_KEPT: Final = "all was kept"
 """A note that the handler of the run knows no more than the run has kept."""
 
@@ -155,6 +155,7 @@ async def _own_deeds(
         kept = await past.journal.read()
         stretch = Stretch(earlier, past.journal.begun_at_ms, until_ms, kept, past)
         deeds = [_kept_deed(task, stretch, entry) for entry in kept.to_undo]
+        has_unstored = not is_all_kept and len(kept.to_undo) >= kept_undos.COUNT_MAX
         if not is_all_kept or any(deed.how is None for deed in deeds):
             found.knows_more |= _add(run, deeds, await past.undos(), past, stretch)
             is_all = 0 < len(kept.to_undo) < kept_undos.COUNT_MAX
@@ -166,13 +167,15 @@ async def _own_deeds(
                 for at, entry in enumerate(kept.to_undo)
                 if deeds[at].how is None and entry.number < end.number
             ]
-            if lacking:  # the last attempt has taken another way, or has not got as far
+            if lacking or has_unstored:  # the last attempt has taken another way, or has not got as far
                 other = EndedHandler(run, task, ended, undone, earlier, until_ms, end)
                 registered, then = await other.undos(), (await other.journal.read()).to_undo
                 latest = {undone_by(entry.name): entry.name for entry in then}
                 by_entry = {latest.get(key): undo for key, undo in _with_keys(registered)}
                 for at in lacking:
                     deeds[at] = replace(deeds[at], how=by_entry.get(kept.to_undo[at].name))
+                if has_unstored:
+                    found.knows_more |= _add_unstored(deeds, registered, other, stretch)
         found.stretches.append(stretch)
         found.deeds += deeds
         until_ms = stretch.begun_at_ms
@@ -213,24 +216,34 @@ def _add(
 ) -> bool:
     """Add the handler's registrations to the stored ones; say whether it knows more than the journal."""
     knows_more = False
-    place = (0, 0)
+    places = {undone_by(entry.name): at for at, entry in enumerate(stretch.kept.to_undo)}
     for key, undo in _with_keys(registered):
-        name = undone_name(undo.name, stretch.earlier)
-        entries = [at for at, entry in enumerate(stretch.kept.to_undo) if undone_by(entry.name) == key]
-        if entries:
-            at = entries[-1]
-            stored, place = found[at].how, found[at].place
-            if isinstance(stored, Undo) and kept_undos.has_drifted(stored, undo):
-                TaskLog(run).warning(f"{name!r} is undone with its stored arguments; the task has others now")
-            else:  # the handler may have filled a list or object since the registration
-                knows_more |= not (isinstance(stored, Undo) and kept_undos.can_replace(stored, undo))
-                found[at] = replace(found[at], how=undo)
+        if (at := places.get(key)) is None:
+            continue
+        stored = found[at].how
+        if isinstance(stored, Undo) and kept_undos.has_drifted(stored, undo):
+            name = undone_name(undo.name, stretch.earlier)
+            TaskLog(run).warning(f"{name!r} is undone with its stored arguments; the task has others now")
+        else:  # the handler may have filled a list or object since the registration
+            knows_more |= not (isinstance(stored, Undo) and kept_undos.can_replace(stored, undo))
+            found[at] = replace(found[at], how=undo)
+    return _add_unstored(found, registered, past, stretch) or knows_more
+
+
+def _add_unstored(
+    found: list[Undoable], registered: Sequence[Undo], past: EndedHandler, stretch: Stretch
+) -> bool:
+    """Add the registrations that only this start of the handler knows; say whether there are any."""
+    count, place = len(found), (0, 0)
+    places = {(deed.name, deed.call): deed.place for deed in found}
+    for (number, _), undo in _with_keys(registered):
+        name, call = undone_name(undo.name, stretch.earlier), stretch.name_call(undo.name, number)
+        if (name, call) in places:
+            place = places[name, call]
             continue
         step = stretch.find_step(undo.name)
         is_done = (step is not None and step.outcome == "done") or past.has_succeeded_late(undo.name)
         if is_done or not past.missed or not stretch.kept.to_undo:  # else new code would undo work never done
             place = max(place, stretch.place_of(step))
-            call = stretch.name_call(undo.name, key[0])
             found.append(Undoable(name, place, undo, call=call, entry=step, is_unstored=True))
-            knows_more = True
-    return knows_more
+    return len(found) > count
