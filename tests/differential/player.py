@@ -335,7 +335,12 @@ class Player:
             ("execution.change_priority", {"priority": dice.choice(self._priorities)}),
             ("execution.set_deadline", {"deadline_at_ms": dice.one(None, *self._instants())}),
             ("lease.revoke", {}),
-            ("lease.expire", dice.some(0.5, outage_ended_at_ms=[self.world.now_ms - 300])),
+            (
+                "lease.expire",
+                dice.some(
+                    0.5, outage_ended_at_ms=[self.world.now_ms - 300], due_at_ms=[self.world.now_ms - 100]
+                ),
+            ),
             ("signal.send", {"key": "w", **dice.some(0.3, delay_ms=[500], payload=[self._payload()])}),
             ("suspension.resume", {}),
         )

@@ -172,6 +172,28 @@ async def test_a_lock_on_writes_is_an_outage(locking, tmp_path, wall, monkeypatc
             await world.backend.close()
 
 
+@pytest.mark.parametrize("is_renewed", [False, True])
+async def test_an_outage_between_a_look_and_its_expiry(world: World, monkeypatch, is_renewed) -> None:
+    """It follows another one, whose time to come back it uses up."""
+    lease, expire = await world.leased(), world.backend.lease.expire
+    found, tracker = Outages(is_under_way=True), FailureTracker()
+
+    async def stand_still_first(command):
+        monkeypatch.undo()
+        if is_renewed:
+            await world.lease.renew(lease)
+        world.clock.advance(2 * TTL_MS)
+        found.begin()
+        return await expire(command)
+
+    monkeypatch.setattr(world.backend.lease, "expire", stand_still_first)
+    world.clock.advance(TTL_MS)
+    for _ in range(2):
+        await serve_due(world.backend, tracker, found, limit=9)
+    assert await world.claim("other") == ()
+    await world.execution.complete(lease)
+
+
 async def test_a_failed_probe_is_an_outage_for_the_leases_behind_it(world: World, monkeypatch) -> None:
     leases = [await world.leased() for _ in range(3)]
     world.clock.advance(TTL_MS)

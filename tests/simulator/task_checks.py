@@ -75,13 +75,6 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
         fault.name == "freeze_server" and fault.ended - fault.began > LEASE_TTL_S / 2
         for fault in history.faults
     )
-    # A server that freezes again at once, for a whole lease, may have an expiry under way.
-    freezes = [fault for fault in history.faults if fault.name == "freeze_server"]
-    is_unheard |= any(
-        abs(second.began - first.ended) < 0.01 and second.ended - second.began >= LEASE_TTL_S
-        for first in freezes
-        for second in freezes
-    )
     revoked = {each.execution_id for each in history.requested("lease.revoke")}
     started = {(note.run, note.epoch) for note in history.notes["start"]}
     overtaken = _find_overtaken_claims(history)

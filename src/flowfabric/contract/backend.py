@@ -29,7 +29,7 @@ from flowfabric.contract.flow import FlowCall, FlowCreate, FlowStore
 from flowfabric.contract.flow_graph import FlowMember
 from flowfabric.contract.ids import DEFAULT_NAMESPACE, ExecutionId, Namespace, PartitionCounts, WorkerInstance
 from flowfabric.contract.lane import LaneStore
-from flowfabric.contract.lease import LeaseStore
+from flowfabric.contract.lease import LeaseExpire, LeaseStore
 from flowfabric.contract.notice import NoticeStore
 from flowfabric.contract.payloads import Fence
 from flowfabric.contract.quota import QuotaStore
@@ -78,6 +78,7 @@ DISPENSABLE: Final[Mapping[type[msgspec.Struct], tuple[str, ...]]] = {
     FlowCall: ("former_digests", "traceparent", "undone_at_ms"),
     FlowCreate: ("creator",),
     FlowMember: ("fairness_key", "weight"),
+    LeaseExpire: ("due_at_ms",),
     SchedulePublish: ("actor", "renamed"),
     ScheduleSet: ("actor", "fairness_key", "weight"),
     ScheduleTrigger: ("actor",),

@@ -60,7 +60,9 @@ def _expire(reason: ExpireReason) -> Action:
 
 def _lease_expire(backend: Backend, due: Due, outage_ended_at_ms: int | None) -> Awaitable[Any]:
     return backend.lease.expire(
-        LeaseExpire(execution_id=_execution_of(due), outage_ended_at_ms=outage_ended_at_ms)
+        LeaseExpire(
+            execution_id=_execution_of(due), outage_ended_at_ms=outage_ended_at_ms, due_at_ms=due.due_at_ms
+        )
     )
 
 

@@ -495,13 +495,15 @@ def mark_dead(loaded: Loaded, now_ms: int, reason: str) -> Decision[Any]:
     return Decision(record=replace(after, history_count=after.history_count + 1), events=(happened,))
 
 
-def _outlast(record: ExecutionRecord, outage_ended_at_ms: int | None, now_ms: int) -> ExecutionRecord | None:
+def _outlast(
+    record: ExecutionRecord, outage_ended_at_ms: int | None, due_at_ms: int, now_ms: int
+) -> ExecutionRecord | None:
     """Lengthen a lease whose holder could not renew it in an outage and still has time to come back."""
     lease = record.lease
     if lease is None or outage_ended_at_ms is None:
         return None
     until_ms = outage_ended_at_ms + min(lease.ttl_ms, limits.COMING_BACK_MS)
-    if until_ms <= now_ms:
+    if until_ms <= due_at_ms:
         return None
     return replace(record, lease=replace(lease, expires_at_ms=until_ms), last_mutation_at_ms=now_ms)
 
@@ -510,8 +512,9 @@ def _outlast(record: ExecutionRecord, outage_ended_at_ms: int | None, now_ms: in
 def expire(loaded: Loaded, command: LeaseExpire, now_ms: int) -> Decision[LeaseExpireDone]:
     """Record a lease or grant that ran out; make lost work claimable when its grace is over, or end it at the cap."""
     record = loaded.record
-    if transitions.is_overdue(record, now_ms):
-        waiting = _outlast(record, command.outage_ended_at_ms, now_ms)
+    due_at_ms = now_ms if command.due_at_ms is None else min(command.due_at_ms, now_ms)
+    if transitions.is_overdue(record, due_at_ms):
+        waiting = _outlast(record, command.outage_ended_at_ms, due_at_ms, now_ms)
         if waiting is not None:
             return Decision(reply=LeaseExpireDone(status="not_due"), record=waiting)
         after, happened = transitions.expire_lease(loaded, now_ms)

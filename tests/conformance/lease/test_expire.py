@@ -54,6 +54,26 @@ async def test_who_came_back_after_an_outage_has_a_lease_as_ever(world: World) -
     assert reply.status == "expired"
 
 
+@pytest.mark.parametrize("more_time", ["renewal", "outage"])
+async def test_a_delayed_timer_takes_no_lease_that_has_got_more_time(world: World, more_time: str) -> None:
+    """Only the next look at the timers shows whether an outage has caused the delay."""
+    lease = await world.leased()
+    world.clock.advance(TTL_MS + 5)
+    until_ms = world.now_ms + TTL_MS
+    outage = {"outage_ended_at_ms": world.now_ms} if more_time == "outage" else {}
+    if more_time == "renewal":
+        await world.lease.renew(lease)
+    world.clock.advance(5 * TTL_MS)
+    for due_at_ms, expected in [
+        (lease.lease_expires_at_ms, "not_due"),
+        (until_ms - 1, "not_due"),
+        (until_ms, "expired"),
+    ]:
+        assert (
+            await world.lease.expire(lease.execution_id, due_at_ms=due_at_ms, **outage)
+        ).status == expected
+
+
 async def test_a_lease_that_ran_out_is_recorded_and_its_work_claimable(world: World) -> None:
     """Not before its instant; then once; and without a grace the work is claimable in the same step.
 
