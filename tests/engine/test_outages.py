@@ -267,16 +267,17 @@ async def test_leases_outlast_a_jump_of_the_stores_clock(monkeypatch) -> None:
         await world.execution.complete(lease)
 
 
-@pytest.mark.parametrize("late", ["look", "write"])
+@pytest.mark.parametrize("late", ["look", "write", "start"])
 @pytest.mark.parametrize("is_alive", [True, False])
 async def test_renewals_come_first_after_a_standstill_as_long_as_a_lease(
     world, wall, monkeypatch, is_alive, late
 ) -> None:
-    """The timer is only half a second late, which is no outage."""
+    """The timer is only half a second late, which is no outage. A process that starts cannot know of one."""
     monkeypatch.setattr(outages, "CATCH_UP_S", 60)
     lease, under_way = await world.leased(), {}
     found = Outages(is_under_way=False, has_own_clock=True)
-    found.note_batch(look(START_MS, START_MS + TTL_MS))
+    if late != "start":
+        found.note_batch(look(START_MS, START_MS + TTL_MS))
 
     async def advance(ms: int = 500) -> None:
         world.clock.advance(ms)
@@ -290,3 +291,12 @@ async def test_renewals_come_first_after_a_standstill_as_long_as_a_lease(
     await Clock().advance(outages.CATCH_UP_S)
     await asyncio.gather(*under_way.values())
     assert len(await world.claim("other")) == (not is_alive)
+
+
+async def test_a_lease_gets_its_time_at_once_after_an_outage(world, monkeypatch) -> None:
+    """Else a process that starts meanwhile takes it."""
+    monkeypatch.setattr(outages, "CATCH_UP_S", 600)
+    lease = await world.leased()
+    world.clock.advance(2 * TTL_MS)
+    await serve_due(world.backend, FailureTracker(), Outages(is_under_way=True, has_own_clock=True), limit=9)
+    assert (await world.describe(lease.execution_id)).current_lease.expires_at_ms == world.now_ms + TTL_MS

@@ -23,7 +23,7 @@ STOOD_STILL_MS: Final = 2_000
 """How late timers are noticed when this process stood still."""
 LATE_MS: Final = 50
 CATCH_UP_S: Final = 1.0
-"""After a late look or a slow write, leases expire so much later: either may be the end of a long standstill."""
+"""After the first look, a late one or a slow write, leases expire so much later: each may follow a long standstill."""
 HELD_UP_MS: Final = 1_000
 """A write that takes longer shows an outage."""
 JUMP_MS: Final = 5_000
@@ -55,7 +55,7 @@ class Outages:
         has_jumped = self._has_own_clock and batch.now_ms - ended_s * 1_000 - self._lead_ms > JUMP_MS
         self._lead_ms = batch.now_ms - began_s * 1_000
         late_ms = self._find_lateness_ms(batch)
-        if late_ms > LATE_MS:
+        if late_ms > LATE_MS or not self._looked_at_ms:
             self._late_at_ms = batch.now_ms
         if self._is_under_way or has_jumped or late_ms > STOOD_STILL_MS:
             self.ended_at_ms = batch.now_ms
@@ -67,10 +67,12 @@ class Outages:
         self._looked_at_s, self._looked_at_ms = time.time(), batch.now_ms
         self._next_due_at_ms = batch.next_due_at_ms
 
-    async def wait_for_holders(self, backend: Backend) -> None:
+    async def wait_for_holders(self, backend: Backend, due_at_ms: int) -> None:
         """Return when an overdue lease may expire: renewals that waited for this process or the store come first."""
         began_s, was_late = time.time(), self._looked_at_ms - self._late_at_ms < CATCH_UP_S * 1_000
         await self._wait_for_writes(backend)
+        if self.ended_at_ms is not None and self.ended_at_ms >= due_at_ms:
+            return  # the lease gets more time, and soon: a process that has just started knows of no outage
         if self._has_own_clock and (was_late or (time.time() - began_s) * 1_000 > LATE_MS):
             await asyncio.sleep(CATCH_UP_S)
 

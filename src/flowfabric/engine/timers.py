@@ -163,7 +163,7 @@ class FailureTracker:
 async def _serve(backend: Backend, due: Due, tracker: FailureTracker, outages: Outages) -> bool:
     try:
         if due.kind is DueKind.LEASE_EXPIRY:
-            await outages.wait_for_holders(backend)
+            await outages.wait_for_holders(backend, due.due_at_ms)
         reply = await DISPATCH[due.kind](backend, due, outages.ended_at_ms)
     except FlowFabricError as error:
         if isinstance(error, Unavailable | ResourceExhausted):
