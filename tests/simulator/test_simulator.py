@@ -32,6 +32,10 @@ def test_former_failures(part: int) -> None:
     assert simulate(*FAILURES[part::3]).count(": ok") == len(FAILURES[part::3])
 
 
+def test_bursts_of_faults() -> None:
+    assert simulate("--bursts", "--seeds", 2).count(": ok") == 2
+
+
 def has_threads_and_children(seed: int) -> bool:
     """Whether a scenario submits both kinds of tasks to a queue that stays open, and has a fault."""
     events = draw(str(seed))
