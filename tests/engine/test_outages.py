@@ -300,3 +300,20 @@ async def test_a_lease_gets_its_time_at_once_after_an_outage(world, monkeypatch)
     world.clock.advance(2 * TTL_MS)
     await serve_due(world.backend, FailureTracker(), Outages(is_under_way=True, has_own_clock=True), limit=9)
     assert (await world.describe(lease.execution_id)).current_lease.expires_at_ms == world.now_ms + TTL_MS
+
+
+@pytest.mark.parametrize(
+    ("due_at_ms", "has_own_clock", "look_at_ms"),
+    [
+        (30_000, True, 26_000),
+        (5_001, True, 1_001),
+        (5_000, True, 5_000),
+        (30_000, False, 30_000),
+        (None, True, None),
+    ],
+)
+def test_an_idle_engine_looks_once_before_a_timer(due_at_ms, has_own_clock, look_at_ms) -> None:
+    """Else an outage that ends just before a lease goes unnoticed, while its holder still backs off."""
+    found = Outages(is_under_way=False, has_own_clock=has_own_clock)
+    found.note_batch(look(1_000, due_at_ms))
+    assert found.next_look_at_ms == look_at_ms

@@ -26,6 +26,8 @@ CATCH_UP_S: Final = 1.0
 """After the first look, a late one or a slow write, leases expire so much later: each may follow a long standstill."""
 HELD_UP_MS: Final = 1_000
 """A write that takes longer shows an outage."""
+LOOK_AHEAD_MS: Final = 4_000
+"""An idle engine also looks so long before a timer. After an outage that is over by then, holders renew in time."""
 JUMP_MS: Final = 5_000
 """A store's clock that gains more between two looks has jumped. Drifting machines make smaller steps all the time."""
 
@@ -66,6 +68,14 @@ class Outages:
         self._is_under_way = batch.is_partial
         self._looked_at_s, self._looked_at_ms = time.time(), batch.now_ms
         self._next_due_at_ms = batch.next_due_at_ms
+
+    @property
+    def next_look_at_ms(self) -> int | None:
+        """When to look at the timers again. An engine that slept until a lease's end would miss an outage before it."""
+        due_at_ms = self._next_due_at_ms
+        if due_at_ms is None or not self._has_own_clock or due_at_ms - LOOK_AHEAD_MS <= self._looked_at_ms:
+            return due_at_ms
+        return due_at_ms - LOOK_AHEAD_MS
 
     async def wait_for_holders(self, backend: Backend, due_at_ms: int) -> None:
         """Return when an overdue lease may expire: renewals that waited for this process or the store come first."""

@@ -265,7 +265,7 @@ async def timer_loop(backend: Backend, outages: Outages) -> None:
     under_way: UnderWay = {}
     try:
         while True:
-            served, left, next_due_at_ms = await serve_due(
+            served, left, _ = await serve_due(
                 backend, tracker, outages, limit=limits.TIMER_BATCH_MAX, under_way=under_way
             )
             _look_at_done(under_way)
@@ -275,7 +275,7 @@ async def timer_loop(backend: Backend, outages: Outages) -> None:
             elif not served:
                 # What is due and keeps failing is tried again in a while, and holds up nothing else meanwhile.
                 wait_s = FAILED_AGAIN_S if left else limits.TIMER_SLEEP_MAX_MS / 1_000
-                await backend.timers.wait_change(next_due_at_ms, wait_s)
+                await backend.timers.wait_change(outages.next_look_at_ms, wait_s)
     finally:
         await _end(under_way)
 
