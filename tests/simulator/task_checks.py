@@ -101,6 +101,10 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
             is_excused |= run_id in revoked and history.had("clock_jump")  # a revoke gives no time to renew
             at = outcome.seconds(event.at_ms) if outcome.is_clock_steady else 0
             is_excused |= history.had("lossy_network", since=at - LEASE_TTL_S - 2)
+            # Reads do not show a full disk, and the holder may still back off when it is cleared.
+            is_excused |= any(
+                each.name == "full_disk" and 0 <= at - each.ended <= 3 for each in history.faults
+            )
             if (
                 run_id,
                 event.lease_epoch,
