@@ -202,8 +202,8 @@ async def serve_due(
     *,
     limit: int,
     under_way: UnderWay | None = None,
-) -> tuple[int, int, int | None]:
-    """Serve what is due now, at most `limit` entries at once; return (served, failed or skipped, next due instant).
+) -> tuple[int, int]:
+    """Serve what is due now, at most `limit` entries at once; return (served, failed or skipped).
 
     The entries go out concurrently, so that a backend can put them into one transaction. With `under_way`, what takes
     longer than a moment goes on there, and counts as served.
@@ -222,7 +222,7 @@ async def serve_due(
     others = len(batch.due) - len(todo)
     todo = [due for due in todo if not tracker.is_skipped(due)]
     if not todo:
-        return 0, len(batch.due) - others, batch.next_due_at_ms
+        return 0, len(batch.due) - others
     begun = {tracker.key(due): asyncio.ensure_future(_serve(backend, due, tracker, outages)) for due in todo}
     serving.update(begun)
     try:
@@ -238,7 +238,7 @@ async def serve_due(
     elapsed = perf_counter() - started
     for kind, late in late_ms.items():
         metrics.timer_round(kind, elapsed, late / 1_000)
-    return served, len(batch.due) - others - served, batch.next_due_at_ms
+    return served, len(batch.due) - others - served
 
 
 async def _end(under_way: UnderWay) -> None:
@@ -253,7 +253,7 @@ async def run_due(backend: Backend) -> int:
     tracker, outages = FailureTracker(), Outages(is_under_way=False)
     total = 0
     while True:
-        served, _, _ = await serve_due(backend, tracker, outages, limit=limits.TIMER_BATCH_MAX)
+        served, _ = await serve_due(backend, tracker, outages, limit=limits.TIMER_BATCH_MAX)
         if served == 0:
             return total
         total += served
@@ -265,7 +265,7 @@ async def timer_loop(backend: Backend, outages: Outages) -> None:
     under_way: UnderWay = {}
     try:
         while True:
-            served, left, _ = await serve_due(
+            served, left = await serve_due(
                 backend, tracker, outages, limit=limits.TIMER_BATCH_MAX, under_way=under_way
             )
             _look_at_done(under_way)
