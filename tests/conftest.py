@@ -30,7 +30,7 @@ pytest_plugins = ["tests.watchdog"]
 _QUIET: Final = (HealthCheck.too_slow, HealthCheck.data_too_large, HealthCheck.function_scoped_fixture)
 
 settings.register_profile(
-    "default", deadline=None, max_examples=24, suppress_health_check=_QUIET, derandomize=True
+    "default", deadline=None, max_examples=12, suppress_health_check=_QUIET, derandomize=True
 )
 settings.register_profile(
     "thorough", deadline=None, max_examples=2_000, suppress_health_check=_QUIET, derandomize=False

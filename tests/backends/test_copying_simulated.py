@@ -26,7 +26,8 @@ from tests.postgres import session as postgres
 from tests.simulator.test_simulator import simulate
 from tests.valkey import session as valkey
 
-SEEDS = range(1, 1 + int(os.environ.get("FLOWFABRIC_COPY_SEEDS", "1")))
+SEEDS = range(14, 14 + int(os.environ.get("FLOWFABRIC_COPY_SEEDS", "1")))
+"""The first one has a small scenario."""
 NAMESPACES = ("default", "other")
 OF_A_RUN = (
     "execution.describe",

@@ -157,7 +157,7 @@ def subject(request: pytest.FixtureRequest) -> Iterator[Subject]:
 
 
 @pytest.mark.parametrize("name", OPERATIONS)
-@settings(max_examples=EXAMPLES // 10)
+@settings(max_examples=EXAMPLES // 6)
 @given(data=st.data())
 def test_any_command_is_answered_or_refused(subject: Subject, name: str, data: st.DataObject) -> None:
     """Whatever a command's fields hold, it is answered or refused with a declared code, and never half done.

@@ -38,7 +38,7 @@ def test_no_script_breaks_an_invariant(steps: list[Step]) -> None:
 
 
 @pytest.mark.parametrize("store", [store for store in STORES if store != FIRST])
-@settings(max_examples=EXAMPLES // 12)
+@settings(max_examples=EXAMPLES // 6)
 @given(steps=SCRIPTS)
 def test_no_script_breaks_an_invariant_anywhere(store: str, steps: list[Step]) -> None:
     """The same holds on every store; the differential suite compares their replies."""

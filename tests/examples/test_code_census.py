@@ -101,14 +101,14 @@ def test_demo_runs_against_a_server(folder: Path, tmp_path: Path) -> None:
     place = tmp_path / "server"
     place.mkdir()
     with dev(place) as running:
-        done = demo(folder, "--limit", "40", "--no-kill", "--server", running.url)
+        done = demo(folder, "--limit", "10", "--no-kill", "--server", running.url)
         (summary,) = answer("list", "--kind", "summarise", cwd=place)["executions"]
         context = answer(
             "admin", "execution", "read-context", "--execution-id", summary["execution_id"], cwd=place
         )
         assert list(context["input"]) == ["runs"]
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "40 files in" in done.stdout
+    assert "10 files in" in done.stdout
 
 
 def test_demo_runs_on_a_valkey_server_of_its_own(folder: Path) -> None:

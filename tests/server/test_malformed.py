@@ -151,7 +151,7 @@ def path_of(route: Any, draw: Callable[[Any], Any]) -> bytes:
 @pytest.mark.parametrize("operation", OPERATIONS.values(), ids=OPERATIONS.keys())
 @given(st.data())
 @settings(
-    max_examples=EXAMPLES // 6,
+    max_examples=EXAMPLES // 3,
     deadline=None,
     suppress_health_check=(*SLOW, HealthCheck.function_scoped_fixture),
 )

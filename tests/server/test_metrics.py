@@ -47,7 +47,7 @@ PUBLISHED = {
 Labels = dict[str, str]
 
 
-async def scrape(site: Site, prefix: str = "") -> dict[str, list[tuple[Labels, float]]]:
+async def scrape(site: Site, prefix: str | tuple[str, ...] = "") -> dict[str, list[tuple[Labels, float]]]:
     """Read samples by their names. A prefix saves time: earlier tests of the process leave thousands."""
     reply = await site.get("/metrics")
     assert reply.headers["content-type"] == "text/plain; version=0.0.4; charset=utf-8"
@@ -95,10 +95,10 @@ async def test_operations_are_counted_by_outcome(site: Site) -> None:
 
     Acceptance: operations-are-counted-by-outcome
     """
-    before = await scrape(site)
+    before = await scrape(site, "ff_operation")
     await site.post("/v1/executions", {"kind": "k"})
     await site.post("/v1/executions", {"nope": "k"})
-    after = await scrape(site)
+    after = await scrape(site, "ff_operation")
     for name, labels, more in (
         ("ff_operations_total", {"outcome": "ok"}, 1),
         ("ff_operations_total", {"outcome": "invalid_body"}, 1),
@@ -114,7 +114,7 @@ async def test_hits_of_limits(site: Site, monkeypatch: pytest.MonkeyPatch) -> No
     await site.post("/v1/quotas", {"quota_id": "full", "max_running": 0})
     await site.post("/v1/quotas", {"quota_id": "slow", "max_starts": 0})
     await site.post("/v1/budgets", {"budget_id": "spent", "hard": {"made-up": 0}})
-    before = await scrape(site)
+    before = await scrape(site, ("ff_quota", "ff_budget", "ff_limit"))
     policies = [{"quota_ids": ["full"]}, {"quota_ids": ["slow"]}, {"budget_ids": ["spent"]}]
     for policy in [*policies, {"budget_ids": ["nobody-has-defined-it"]}]:
         await site.post("/v1/executions", {"kind": "k", "policy": policy})
@@ -122,7 +122,7 @@ async def test_hits_of_limits(site: Site, monkeypatch: pytest.MonkeyPatch) -> No
     assert (await site.post("/v1/workers/w/claim", claim)).json["leases"] == []
     usage = {"usage": {"made-up": 1}}
     assert (await site.post("/v1/budgets/spent/usage", usage)).json["status"] == "hard_breach"
-    after = await scrape(site)
+    after = await scrape(site, ("ff_quota", "ff_budget", "ff_limit"))
     for name, labels, more in (
         ("ff_quota_hit_total", {"reason": "concurrency"}, 1),
         ("ff_quota_hit_total", {"reason": "rate"}, 1),
@@ -191,7 +191,7 @@ async def test_executions_and_workers_are_counted(site: Site) -> None:
 async def up(site: Site, expected: float) -> None:
     """Scrape until the store counts as up, or down."""
     async with asyncio.timeout(PATIENCE_S):
-        while (await scrape(site)).get("ff_store_up") != [({}, expected)]:
+        while (await scrape(site, "ff_store_up")).get("ff_store_up") != [({}, expected)]:
             pass
 
 
@@ -217,4 +217,4 @@ async def test_a_store_that_is_slow_or_away(site: Site, monkeypatch: pytest.Monk
         assert await value(site, "ff_store_up") == 1
     monkeypatch.setattr(site.backend, "ping", away)
     await up(site, 0)
-    assert "ff_executions" not in await scrape(site)
+    assert "ff_executions" not in await scrape(site, "ff_executions")

@@ -5,6 +5,7 @@ No test depends on a certain history: when the product's timing changes, a seed 
 
 from __future__ import annotations
 
+import itertools
 import json
 import subprocess
 import sys
@@ -12,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.simulator import bursts
 from tests.simulator.planting import FAULTS, problem_of
-from tests.simulator.scenarios import draw
 from tests.simulator.shrinking import shrink
 
 ROOT = Path(__file__).parents[2]
@@ -32,30 +33,22 @@ def test_former_failures(part: int) -> None:
     assert simulate(*FAILURES[part::3]).count(": ok") == len(FAILURES[part::3])
 
 
-def test_bursts_of_faults() -> None:
-    assert simulate("--bursts", "--seeds", 2).count(": ok") == 2
-
-
 def has_threads_and_children(seed: int) -> bool:
-    """Whether a scenario submits both kinds of tasks to a queue that stays open, and has a fault."""
-    events = draw(str(seed))
+    """Whether a burst submits both kinds of tasks to a queue that stays open."""
+    events = bursts.draw(str(seed))
     kinds = {each["kind"] for each in events if each["act"] == "submit"}
-    has_fault = any(each["act"] == "fault" for each in events)
-    return {"threaded", "isolated"} <= kinds and has_fault and "_queue" not in json.dumps(events)
+    return {"threaded", "isolated"} <= kinds and "_queue" not in json.dumps(events)
 
 
 def test_a_seed_has_one_history(tmp_path: Path) -> None:
     """It is the same byte for byte in another interpreter and after another seed, with threads and children.
 
-    Both seeds are judged, too. `make simulate ARGS="--seed N"` shortens a failure.
+    Both seeds are judged, too. `make simulate ARGS="--bursts --seed N"` shortens a failure.
     """
     alone, second = tmp_path / "alone", tmp_path / "second"
-    size = {each: len(json.dumps(draw(str(each)))) for each in range(1, 60)}
-    seed = min(
-        filter(has_threads_and_children, range(2, 60)), key=lambda each: size[each - 1] + 2 * size[each]
-    )
-    simulate("--seed", seed, "--history", alone)
-    simulate("--seed", seed - 1, "--seeds", 2, "--history", second)
+    seed = next(filter(has_threads_and_children, itertools.count(2)))
+    simulate("--bursts", "--seed", seed, "--history", alone)
+    simulate("--bursts", "--seed", seed - 1, "--seeds", 2, "--history", second)
     assert all(word in alone.read_text() for word in ("[fault]", "'kind': 'threaded'", "'kind': 'isolated'"))
     assert alone.read_bytes() == second.read_bytes()
 

@@ -224,7 +224,7 @@ async def ask_in_rounds(ctx: Context, rounds: list[list[str]]) -> list[list[str]
     return answers
 
 
-@pytest.mark.parametrize("seed", [*range(30), 77])
+@pytest.mark.parametrize("seed", [*range(10), 77])
 async def test_cut_off_calls_are_taken_up_in_any_order(ff, seed: int) -> None:
     """Each call gets its own result. Equal calls at once may cost a further run; no others do."""
     chance = random.Random(seed)

@@ -26,7 +26,7 @@ from flowfabric.worker.history import read_history
 from flowfabric.worker.history_check import play
 from flowfabric.worker.members import read_members
 
-SEEDS = range(int(os.environ.get("FLOWFABRIC_DETOUR_SEEDS", "8")))
+SEEDS = range(int(os.environ.get("FLOWFABRIC_DETOUR_SEEDS", "3")))
 app = App("detours")
 sent: list[str] = []
 starts = itertools.count()

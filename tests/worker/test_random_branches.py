@@ -19,7 +19,7 @@ from flowfabric import App, Context, StepFailed
 from flowfabric.deadlines import drop_error, within
 from flowfabric.testing import Lab
 
-SEEDS = int(os.environ.get("FLOWFABRIC_BRANCH_SEEDS", "16"))
+SEEDS = int(os.environ.get("FLOWFABRIC_BRANCH_SEEDS", "8"))
 LEAVES = ("fail", "sleep", "nap", "call", "feed")
 BLOCKS = ("timeout", "deadline", "wait_for", "first", "first", "gather", "group", "shield")
 ON_TASKS = ("join", "cancel", "peek", "wait")

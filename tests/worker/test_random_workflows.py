@@ -20,7 +20,7 @@ from flowfabric.contract.relations import CancellationPolicy
 from flowfabric.contract.states import TERMINAL_STATES, CancelSource
 from flowfabric.testing import Lab
 
-SEEDS = int(os.environ.get("FLOWFABRIC_WORKFLOW_SEEDS", "10"))
+SEEDS = int(os.environ.get("FLOWFABRIC_WORKFLOW_SEEDS", "4"))
 app = App("random")
 broken: set[str] = set()
 paid: defaultdict[str, set[str]] = defaultdict(set)

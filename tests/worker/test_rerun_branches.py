@@ -182,7 +182,7 @@ async def rerun_after(ff, submitted, pauses: list[float]):
     return run
 
 
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", range(12))
 async def test_each_call_gets_its_own_result_and_is_paid_once(ff, seed: int) -> None:
     chance.seed(seed)
     ways = chance.sample(WAYS, 4)

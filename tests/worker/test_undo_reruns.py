@@ -13,10 +13,9 @@ from flowfabric import App, Context, PermanentError
 from flowfabric.contract.errors import JournalFull
 from flowfabric.contract.states import PublicState
 from flowfabric.testing import Lab
-from flowfabric.worker import calls, kept_undos
+from flowfabric.worker import calls, kept_undos, undoing_called
 from flowfabric.worker.isolation import Isolation
 from flowfabric.worker.members import read_members
-from flowfabric.worker.undoing_called import ONE_BY_ONE_MAX
 from tests.worker.travel import app, book, both, broken, happened, quote, release, reserve, undone
 
 
@@ -92,7 +91,7 @@ async def holiday(ctx: Context, way: str, is_first_life: bool = False) -> None:
         case "returns briefly":
             await ctx.call(brief_package)
         case "wide":
-            await ctx.map(reserve, ["flight", *["hotel"] * (ONE_BY_ONE_MAX + 1)])
+            await ctx.map(reserve, ["flight", *["hotel"] * (undoing_called.ONE_BY_ONE_MAX + 1)])
         case "submit":
             await (await ctx.submit(package)).result()
         case "anew" if is_first_life:
@@ -120,8 +119,9 @@ async def partly_undone(ff: Lab, way: str) -> tuple[Any, list[str]]:
 
 
 @pytest.mark.parametrize("way", ["call", "deep", "brief", "map", "wide", "submit", "anew"])
-async def test_a_rerun_keeps_no_call_that_is_partly_undone(ff: Lab, way: str) -> None:
+async def test_a_rerun_keeps_no_call_that_is_partly_undone(ff: Lab, way: str, monkeypatch) -> None:
     """It would succeed without its hotel. It fails instead, and each further undoing tries the flight alone."""
+    monkeypatch.setattr(undoing_called, "ONE_BY_ONE_MAX", 5)
     run, booked = await partly_undone(ff, way)
     for released in ([], [], ["release flight"]):
         if released:

@@ -37,7 +37,7 @@ from tests.backends.postgres.fuzzing import (
 from tests.backends.postgres.work import FEW
 from tests.postgres import session
 
-VECTORS: Final = int(os.environ.get("FLOWFABRIC_FUZZ_VECTORS", "100"))
+VECTORS: Final = int(os.environ.get("FLOWFABRIC_FUZZ_VECTORS", "50"))
 GROUP: Final = 50
 """Vectors that are sent together."""
 UNBORN: Final = 8

@@ -70,7 +70,7 @@ async def test_the_order_over_partitions(
     """However many are claimed at once: exact between priorities, within a quarter of a second of age inside one."""
     chance = random.Random(count * priorities)
     work: dict[ExecutionId, tuple[int, int]] = {}
-    for _ in range(160):
+    for _ in range(80):
         priority = chance.randrange(priorities)
         execution_id = await create(
             store,

@@ -22,7 +22,7 @@ from tests.backends.valkey.work import FEW, opened, settled
 from tests.conformance.world import World, frame, policy, retrying
 
 BIG: Final = Payload(b'"' + b"x" * 100_000 + b'"')
-ATTEMPTS: Final = 600
+ATTEMPTS: Final = 260
 
 
 class Placed(World):

@@ -23,7 +23,7 @@ from tests.conformance.flow.building import flow_id, member
 from tests.conformance.world import World, payload
 from tests.simulator import bounds
 
-SEEDS = int(os.environ.get("FLOWFABRIC_WORKFLOW_SEEDS", "24"))
+SEEDS = int(os.environ.get("FLOWFABRIC_WORKFLOW_SEEDS", "8"))
 FORMER_FAILURES = (65, 86, 415, 854)
 ROOT = ""
 

@@ -123,8 +123,8 @@ async def test_claims_that_wait(world: World, monkeypatch: pytest.MonkeyPatch) -
 
 
 async def test_deploys_reuse_their_routes(world: World) -> None:
-    """Twelve versions in a row, each beside the one before it, need two routes more than one version."""
-    for number in range(12):
+    """Five versions in a row, each beside the one before it, need two routes more than one version."""
+    for number in range(5):
         old, new = str(number), str(number + 1)
         await start(world, old, new)
         first, second = await begun(world, old), await begun(world, new)

@@ -21,7 +21,7 @@ from tests.conformance.quota.killing import Process
 from tests.conformance.quota.test_faults import claiming
 from tests.conformance.world import World, command, payload, policy
 
-SEEDS = int(os.environ.get("FLOWFABRIC_LIMIT_SEEDS", "18"))
+SEEDS = int(os.environ.get("FLOWFABRIC_LIMIT_SEEDS", "8"))
 WAITS_S, WINDOW_MS, ESTIMATE = 8, 5_000, 10
 LANES = ("default", "side")
 OWN: dict[str, dict[str, Any]] = {

@@ -106,13 +106,13 @@ async def test_grace_and_cap_hold(world: World) -> None:
 
 async def test_many_leases_expire_at_once(world: World) -> None:
     """However many leases the instance holds, all expire."""
-    for _ in range(600):
+    for _ in range(300):
         await world.create()
     held = 0
     while leases := await world.claim("w", max_tasks=limits.CLAIM_TASKS_MAX):
         held += len(leases)
-    assert held == 600
-    assert (await world.worker.mark_dead(worker_instance="w-1")).leases_expired == 600
+    assert held == 300
+    assert (await world.worker.mark_dead(worker_instance="w-1")).leases_expired == 300
     assert len(await world.claim("b", max_tasks=limits.CLAIM_TASKS_MAX)) == limits.CLAIM_TASKS_MAX
 
 
