@@ -317,3 +317,39 @@ async def test_a_decision_holds_at_later_starts(rig: Rig, way: str, decision: st
     assert (result, done) == (
         (b'"old"', {"old": 1}) if decision == "approved" else (b'"new"', {"old": 1, "new": 1})
     )
+
+
+@pytest.mark.parametrize(
+    ("former", "warning"), [("step", ""), ("sleep", "which this run has asked. If they are the same")]
+)
+async def test_a_new_sleep_may_be_a_renamed_wait_and_no_renamed_step(
+    rig: Rig, former: str, warning: str
+) -> None:
+    def sleeper(is_new: bool) -> App:
+        app = App("shop")
+
+        @app.task
+        async def refund(ctx: Context) -> None:
+            if is_new:
+                await ctx.sleep("rest", "1ms")
+            elif former == "sleep":
+                await ctx.sleep("nap", "1ms")
+            else:
+                await ctx.step("charge", pay, "charge")
+            await ctx.wait_for_signal("review")
+
+        return app
+
+    async with Worker(rig.stores, sleeper(is_new=False)):
+        run = await rig.submit("refund")
+        await until(lambda: has_waitpoint(rig, run, "review"))
+    async with Worker(rig.stores, sleeper(is_new=True)):
+        await rig.answer(run, "review", b"1")
+        await rig.result(run)
+    log = await log_of(rig, run)
+    assert warning in log if warning else not log
+
+
+async def has_waitpoint(rig: Rig, run: Any, key: str) -> bool:
+    waits = (await rig.stores.suspension.list(SuspensionList())).suspensions
+    return any(each.key == key for wait in waits if wait.execution_id == run for each in wait.waitpoints)
