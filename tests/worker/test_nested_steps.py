@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import pytest
+from msgspec.structs import replace
 
-from flowfabric import App, Context, PermanentError, SyncContext, TaskFailed
+from flowfabric import App, Context, PermanentError, StepFailed, SyncContext, TaskFailed
+from flowfabric.contract.payloads import Payload
 from flowfabric.contract.states import PublicState
 from flowfabric.testing import Lab
 from flowfabric.worker.history import read_history
@@ -302,3 +305,52 @@ async def registers_inside(ctx: Context, is_local: bool) -> None:
 async def test_an_undoing_that_will_be_lost_is_warned_of(ff: Lab, caplog, is_local) -> None:
     await (await ff.submit(registers_inside, is_local)).result()
     assert ("cannot be undone once step 'outer' has ended" in caplog.text) is is_local
+
+
+@pytest.fixture
+def unnoted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Store inner steps as earlier versions did."""
+
+    async def note_nothing(*_: object) -> None: ...
+
+    monkeypatch.setattr("flowfabric.worker.step_calls.note_inside", note_nothing)
+
+
+def journey(way: str, short: str = "short"):
+    @App("nested").task(name="journey")
+    async def task(ctx: Context) -> None:
+        async def outer() -> None:
+            await ctx.step("inner", asyncio.sleep, 1)
+            await asyncio.sleep(1)
+            if way == "failed":
+                raise ConnectionError
+
+        with suppress(StepFailed, TimeoutError):
+            async with asyncio.timeout(1.5 if way == "given up" else 9):
+                await asyncio.gather(ctx.step("outer", outer), ctx.step(short, asyncio.sleep, 1))
+        await ctx.call(book)
+        await ctx.sleep("pause", "1h")
+        await ctx.step("last", asyncio.sleep, 1)
+
+    return task
+
+
+@app.task
+async def older(ctx: Context, way: str) -> None:
+    await journey(way).function(ctx)
+
+
+@pytest.mark.usefixtures("unnoted")
+@pytest.mark.parametrize("way", ["done", "failed", "given up"])
+async def test_inner_steps_of_an_earlier_version_are_no_change(ff: Lab, way: str) -> None:
+    """A renamed step with the same times is one."""
+    run = await ff.submit(older, way)
+    await ff.advance(minutes=1)
+    history = await read_history(ff.backend, run.id, ff.clock.now_ms() + 3_600_000)
+    history = replace(history, input=Payload(b"{}"))
+    assert (await asyncio.to_thread(play, history, journey(way))).message == "does 'last'"
+    assert (await asyncio.to_thread(play, history, journey(way, "renamed"))).outcome == "fails"
+    await run.cancel()
+    await ff.advance(minutes=1)
+    assert happened == ["cancel"]
+    assert (await ff.client.run(run.id).describe()).undoing.public_state is PublicState.COMPLETED

@@ -6,7 +6,6 @@ It can be played to other code without a store.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 from typing import Final, Literal
 
 import msgspec
@@ -15,23 +14,26 @@ from flowfabric.client.merged_results import read_context, read_result
 from flowfabric.contract import ids, limits
 from flowfabric.contract.attempt import AttemptList
 from flowfabric.contract.backend import Stores
-from flowfabric.contract.errors import Misuse, Refused
+from flowfabric.contract.errors import Misuse
 from flowfabric.contract.execution import (
     ExecutionDescribe,
+    ExecutionInfo,
     ExecutionReadContext,
     ExecutionReadResult,
     ExecutionSnapshot,
     ResultUnion,
 )
-from flowfabric.contract.flow import FlowListMembers, MemberInfo
+from flowfabric.contract.flow import MemberInfo
+from flowfabric.contract.flow_graph import call_id
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.paging import pages
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG
 from flowfabric.contract.states import ATTEMPT_ENDED, TERMINAL_STATES, PublicState
 from flowfabric.contract.step import UNDOER, Journal, StepList
-from flowfabric.contract.transient import is_unanswered
 from flowfabric.payloads.reading import read_steps
+from flowfabric.worker.members import read_members
+from flowfabric.worker.step_records import is_large_call, with_large_calls
 
 CALLED_MAX: Final = limits.FLOW_PAGE_MAX
 """So many of the tasks that a run has called are read: of further ones nothing is compared."""
@@ -148,15 +150,16 @@ async def _read_failure(stores: Stores, snapshot: ExecutionSnapshot) -> str:
 
 
 async def _read_called(stores: Stores, execution_id: ExecutionId, journal: Journal) -> tuple[Call, ...]:
-    try:
-        page = await stores.flow.list_members(FlowListMembers(flow_id=execution_id, limit=CALLED_MAX))
-    except Refused as error:
-        if is_unanswered(error):
-            raise
-        # It has called nobody.
-        return ()
-    kept = {step.name for step in journal.steps}
-    members: Sequence[MemberInfo] = [each for each in page.members if each.name != UNDOER]
+    """Read the calls that the handler can still find: not those from before it began anew, or before a whole rerun."""
+    kept, since_ms = {step.name for step in journal.steps}, journal.calls_since_ms
+    large = {name for name, step in with_large_calls(journal.steps).items() if is_large_call(step)}
+
+    def is_found(name: str, run: ExecutionInfo) -> bool:
+        is_current = run.created_at_ms > since_ms or run.execution_id == call_id(execution_id, since_ms, name)
+        return name != UNDOER and (is_current or name in large)  # a rerun may go back to an earlier life
+
+    every = await read_members(stores, execution_id)
+    members = [each for each in every if is_found(each.name, each.execution)][:CALLED_MAX]
     return tuple(await asyncio.gather(*(_read_one(stores, each, kept) for each in members)))
 
 

@@ -16,7 +16,7 @@ from flowfabric.contract.relations import end_key
 from flowfabric.contract.signal import SignalInfo
 from flowfabric.contract.step import Journal, StepsStored
 from flowfabric.contract.suspension import WaitpointCreate, WaitpointInfo
-from flowfabric.worker.history import History
+from flowfabric.worker.history import Call, History
 
 _TOKEN: Final = "played"  # noqa: S105 -- it opens nothing
 
@@ -30,7 +30,8 @@ class PastStores:
     def __init__(self, history: History) -> None:
         self._history: History = history
         self._waitpoints: dict[str, WaitpointInfo] = {each.key: each for each in history.journal.waitpoints}
-        self._called = {each.name: each for each in history.called}
+        self.called: dict[str, Call] = {each.name: each for each in history.called}
+        """The latest call of each name."""
         self.submitted: list[str] = []
         """The names of tasks that it starts now, and does not wait for."""
         self.step: SimpleNamespace = SimpleNamespace(list=self._list_steps, store=self._store_steps)
@@ -73,7 +74,7 @@ class PastStores:
         )
 
     async def _call(self, command: FlowCall) -> FlowCalled:
-        known = self._called.get(command.name)
+        known = self.called.get(command.name)
         if known is None and command.outlives:
             self.submitted.append(command.name)
         return FlowCalled(

@@ -81,6 +81,10 @@ class Detours:
         """Say whether the detour of an earlier attempt has used a numbered name."""
         return bool(self._earlier.times[str(number)])
 
+    def has_called(self, name: str) -> bool:
+        """Say whether the detour of an earlier attempt has made a call."""
+        return name in self._earlier.calls
+
     def fork(self, name: str) -> None:
         """Note that the handler gets a failure, timeout or cancel, at which a detour may begin."""
         self._forks.setdefault(name, len(self._uses))
