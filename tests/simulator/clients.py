@@ -32,13 +32,12 @@ from flowfabric.contract.lane import LaneSetState
 from flowfabric.contract.lease import LeaseRevoke
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG, CancellationPolicy
-from flowfabric.contract.states import TERMINAL_STATES, CancelSource, LaneState, PublicState
+from flowfabric.contract.states import CancelSource, LaneState, PublicState
 from flowfabric.contract.suspension import SuspensionResume
 from flowfabric.contract.versions import VersionRetire
 from flowfabric.payloads.settings import with_codec
-from flowfabric.worker.history import read_history
 from flowfabric.worker.members import read_members
-from tests.simulator import chats, lurking, relays, reviewing, sagas, scripted, successes, tasks
+from tests.simulator import chats, lurking, relays, reviewing, sagas, saving, scripted, successes, tasks
 from tests.simulator.cluster import Cluster
 from tests.simulator.history import History
 from tests.simulator.loop import Loop, Process, now, pause
@@ -269,6 +268,9 @@ class Clients:
         }
         await asyncio.gather(*(try_once(send(*each)) for each in calls.items()))
 
+    async def _save_all(self, _: dict[str, Any]) -> None:
+        await saving.save_all(self.of)
+
     async def _lurk(self, event: dict[str, Any]) -> None:
         client = self.of["default"]
         await lurking.lurk(event, client.stores, lambda run: RunOperator(client, client.run(run)))
@@ -399,10 +401,7 @@ class RunOperator:
 
     async def save_history(self, *_: Any) -> None:
         """Read the run as `flowfabric check` does."""
-        state = await self.run.state()
-        found = await read_history(self.stores, self.id, await self.stores.now_ms())
-        if state == await self.run.state() and state not in TERMINAL_STATES:
-            History.current.note("saved", self.id, history=found)
+        await saving.save_history(self.run, self.stores)
 
     async def await_result(self, *_: Any) -> None:
         """Wait for the run's end."""

@@ -20,6 +20,7 @@ from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG
 from flowfabric.contract.states import TERMINAL_STATES
 from flowfabric.contract.stream import ATTEMPT_STARTED, StreamReadSummary, Summary
 from flowfabric.payloads.settings import with_codec
+from flowfabric.worker.leases import DRAINING
 from tests.simulator import relays, sagas, scripted
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS
@@ -145,6 +146,8 @@ class Outcome:
             return True
         undoings = [each for each in self.runs.values() if each.info.tags.get(UNDOES_TAG) == run]
         is_known = run in self.runs and self.has_all_writes and self.knows_its_steps(run)
+        # An outage may outlast a drain, and with it the last write.
+        is_known &= not any(each.reason == DRAINING for one in undoings for each in one.lease_events)
         return is_known and not any(each.lost_epochs for each in (self.runs[run], *undoings))
 
     def was_reopened(self, run: Run) -> bool:

@@ -156,12 +156,6 @@ def check_histories(outcome: Outcome, history: History) -> None:
             continue  # the play ends with the task, before a branch that was left behind registers
         if history.counts[note.run, "note fails"] and "asks no more for" in verdict.message:
             continue  # a branch failed outside of steps, and the others cleaned up in steps
-        if (
-            history.counts[note.run, "note holds"]
-            and outcome.was_rerun(note.run)
-            and "asks no more for" in verdict.message
-        ):
-            continue  # the wait for an undone call of a detour seems open
         if verdict.outcome != "goes_on" and not any(each in verdict.message for each in OWN_FAILURES):
             history.violate("check has a finding for the same code", (verdict, note.t), note.run)
 
