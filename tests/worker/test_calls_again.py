@@ -6,6 +6,7 @@ import asyncio
 import random
 from collections import Counter
 from collections.abc import Awaitable
+from contextlib import suppress
 
 import pytest
 
@@ -413,3 +414,32 @@ async def test_check_misses_no_call_from_before_a_rerun(ff) -> None:
     await ff.advance(minutes=5)
     history = await read_history(ff.backend, run.id, ff.clock.now_ms() + 3_600_000)
     assert (await asyncio.to_thread(play, history, naps_twice)).message == "does 'pay'"
+
+
+@app.task
+async def slowly(ctx: Context, name: str) -> str:
+    await ctx.step("convert", asyncio.sleep, 2)
+    return await convert.function(ctx, name)
+
+
+@app.task
+async def falls_back(ctx: Context, limit_s: float) -> str:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(limit_s):
+            await asyncio.gather(ctx.call(slowly, "first"), ctx.step("beside", asyncio.sleep, 5))
+    found = await ctx.call(slowly, "second")
+    seen = await ctx.step("seen", lambda: found)
+    await ctx.sleep("upgrade", "1h")
+    return f"{seen}, {found}"
+
+
+@pytest.mark.parametrize("limit_s", [1e-6, 1])
+async def test_a_call_that_an_earlier_version_has_finished_is_not_made_anew(ff, limit_s: float) -> None:
+    """That version gave it the name of a call that was given up."""
+    with pytest.MonkeyPatch.context() as earlier:
+        earlier.setattr("flowfabric.worker.numbered_calls._keep_first_arguments", lambda *_: None)
+        run = await ff.submit(falls_back, limit_s)
+        await ff.advance(minutes=1)
+    before = ran.copy()
+    seen, found = (await run.result()).split(", ")
+    assert (found, ran) == (seen, before)

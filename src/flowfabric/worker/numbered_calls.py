@@ -18,7 +18,7 @@ from flowfabric.client.submittable import Submittable
 from flowfabric.contract.errors import Misuse, Refused
 from flowfabric.contract.flow_graph import FlowMember, digest_of, namings
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
-from flowfabric.contract.relations import JOIN
+from flowfabric.contract.relations import JOIN, end_key
 from flowfabric.contract.step import NOTE, StepDone
 from flowfabric.contract.transient import suppress_refusal
 from flowfabric.deadlines import cancels_of
@@ -28,8 +28,10 @@ from flowfabric.worker.calls import Members, call
 from flowfabric.worker.changed_calls import check_last_stored, known_call
 from flowfabric.worker.changed_steps import is_stored, known_name, unique_name
 from flowfabric.worker.in_step import is_in_step
+from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.step_records import (
     name_first_arguments,
+    name_given_up,
     name_passed_over,
     name_taken_up,
 )
@@ -237,7 +239,18 @@ async def _first_arguments(steps: Steps, name: str, formerly: Sequence[str]) -> 
 
 
 def _keep_first_arguments(steps: Steps, name: str, digest: str, cancel: BaseException) -> None:
-    if name not in steps.calls.first_arguments:
+    if name not in steps.calls.first_arguments and not _has_served_later_call(steps.journal.kept, name):
         steps.calls.first_arguments[name] = digest
         entry = StepDone(name=name_first_arguments(name), payload=Payload(msgspec.json.encode(digest), NOTE))
         steps.failures.keep_later(cancel, entry.name, lambda: entry)
+
+
+def _has_served_later_call(kept: StoredJournal | None, name: str) -> bool:
+    """Say whether an earlier version has given the name to a later call, and stored that one's result. This stays."""
+    if kept is None or name not in kept.steps or name_first_arguments(name) in kept.steps:
+        return False
+    result = kept.steps[name]
+    keys = (end_key(name, index) for index in range(result.attempt_index + 1))
+    return any(
+        kept.steps.get(name_given_up(each, 1), result).number < result.number for each in (name, *keys)
+    )
