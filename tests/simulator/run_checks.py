@@ -432,10 +432,12 @@ def check_undoing_of_reruns(outcome: Outcome, history: History) -> None:
             for note in history.notes[event]
             if event == "undone" or is_live(note)
         }
-        for event in ("promised", "undone")
+        for event in ("promising", "promised", "undone")
     }
     called_off = outcome.called_off()
-    for (run_id, name), promised_at in last_at["promised"].items():
+    for run_id, name in sorted(last_at["promised"].keys() & last_at["promising"].keys()):
+        # The answer may reach a frozen worker after the undoing.
+        promised_at = min(last_at[event][run_id, name] for event in ("promising", "promised"))
         run = outcome.runs.get(run_id)
         if run is None or run.state == "completed" or not run.info.replay_count or run_id in called_off:
             continue
