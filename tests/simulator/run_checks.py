@@ -426,24 +426,21 @@ def check_undoing_of_reruns(outcome: Outcome, history: History) -> None:
         span = lease_span(outcome, note)
         return not note.is_past and not (span and outcome.is_exact and span[1] < note.t - 0.5)
 
-    last_at = {
-        event: {
-            (note.run, note.name): note.t
-            for note in history.notes[event]
-            if event == "undone" or is_live(note)
-        }
-        for event in ("promising", "promised", "undone")
+    # A promise counts from its request: the answer may reach a frozen worker after the undoing.
+    begun_at = {(note.run, note.start, note.name): note.t for note in history.notes["promising"]}
+    promised = {
+        (note.run, note.name): begun_at.get((note.run, note.start, note.name), note.t)
+        for note in filter(is_live, history.notes["promised"])
     }
+    undone_at = {(note.run, note.name): note.t for note in history.notes["undone"]}
     called_off = outcome.called_off()
-    for run_id, name in sorted(last_at["promised"].keys() & last_at["promising"].keys()):
-        # The answer may reach a frozen worker after the undoing.
-        promised_at = min(last_at[event][run_id, name] for event in ("promising", "promised"))
+    for (run_id, name), promised_at in promised.items():
         run = outcome.runs.get(run_id)
         if run is None or run.state == "completed" or not run.info.replay_count or run_id in called_off:
             continue
         if outcome.knows_its_steps(run_id) and not _has_failed_with_cause(outcome, history, run_id):
             has_succeeded = any(each.state.value == "ended_success" for each in run.attempts)
-            if last_at["undone"].get((run_id, name), 0) < promised_at and not has_succeeded:
+            if undone_at.get((run_id, name), 0) < promised_at and not has_succeeded:
                 history.violate("a rerun is not undone", name, run_id)
 
 
