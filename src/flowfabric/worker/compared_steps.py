@@ -42,18 +42,19 @@ class ComparedSteps(Steps):
         finally:
             self._ended.append(name)
 
+    def find_new(self, steps: Mapping[str, StepInfo]) -> list[str]:
+        """Name the requested steps that the journal does not know, also if the handler has cancelled them since."""
+        return [
+            name for name in self._ended_before if name not in steps and name_given_up(name, 1) not in steps
+        ]
+
     def find_unnoted_inner(self, steps: Mapping[str, StepInfo]) -> set[str]:
         """Name the steps that may have run inside of requested ones. Earlier versions have stored no note of that.
 
         Only the times show it, and a step of another branch may have the same times. But if that step is renamed, the
         handler requests a new one before the longer step ends. Later ends therefore do not count.
         """
-        new = (
-            count
-            for name, count in self._ended_before.items()
-            if name not in steps and name_given_up(name, 1) not in steps
-        )
-        ended = self._ended[: min(new, default=None)]
+        ended = self._ended[: min((self._ended_before[name] for name in self.find_new(steps)), default=None)]
         outer = {*ended, *(name_given_up(name, 1) for name in ended)}
         found, earliest_ms = set[str](), math.inf
         for step in sorted(steps.values(), key=lambda each: -each.number):
