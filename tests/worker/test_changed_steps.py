@@ -353,3 +353,27 @@ async def test_a_new_sleep_may_be_a_renamed_wait_and_no_renamed_step(
 async def has_waitpoint(rig: Rig, run: Any, key: str) -> bool:
     waits = (await rig.stores.suspension.list(SuspensionList())).suspensions
     return any(each.key == key for wait in waits if wait.execution_id == run for each in wait.waitpoints)
+
+
+@pytest.mark.parametrize("name", ["offer", "bid"])
+async def test_a_renamed_step_that_loses_its_race_gets_a_warning(rig: Rig, name: str) -> None:
+    def buyer(name: str) -> App:
+        app = App("shop")
+
+        @app.task
+        async def refund(ctx: Context) -> bool:
+            offer = asyncio.create_task(ctx.step(name, pay, name))
+            await ctx.step("deadline", until, offer.done)
+            is_in_time = not offer.cancel()
+            await ctx.wait_for_signal("review")
+            return is_in_time
+
+        return app
+
+    run = await begun(rig, buyer("offer"))
+    async with Worker(rig.stores, buyer(name)):
+        await rig.answer(run, "review", b"1")
+        assert (await rig.result(run)).result.data == (b"true" if name == "offer" else b"false")
+    assert ("'bid' is new, and nothing asks any more for 'offer'" in await log_of(rig, run)) == (
+        name == "bid"
+    )

@@ -289,6 +289,8 @@ def warn(run: Attempt, error: BaseException | None) -> None:
                 "may differ: ctx.first stores a choice"
             )
             break
+    if steps.sequencer.outrun and not kept.repeated:
+        _warn_of_lost_race(steps, kept)
     if kept.repeated.intersection(steps.new) - steps.names:
         return  # the task may come to the rest when its undone work has ended
     for are_waits, begun in ((False, steps.new), (True, steps.new_waits)):
@@ -308,3 +310,16 @@ def warn(run: Attempt, error: BaseException | None) -> None:
                 f"{name!r} is new, and nothing asks any more for {former!r}, which this run has {what}. If they are "
                 f"the same, it is {what} twice: {cure}"
             )
+
+
+def _warn_of_lost_race(steps: Steps, kept: StoredJournal) -> None:
+    """Warn of a new name that may be that of a stored step or wait, and has come too late for a race or time limit."""
+    overtaken = (each for each in steps.sequencer.overtaken if isinstance(each, str))
+    former = next((each for each in overtaken if _is_skipped(steps, kept, each)), None)
+    name = next((each for each in steps.sequencer.outrun if not is_stored(steps, kept, each)), None)
+    if name is not None and former is not None:
+        TaskLog(steps.run).warning(
+            f"{name!r} is new, and nothing asks any more for {tried_name(former, kept.steps)!r}, which this run has "
+            "done. If they are the same, the task has lost its result: it has cancelled the new one, as in a race. "
+            "Keep the name, or pass formerly= to a step"
+        )

@@ -84,7 +84,10 @@ class Sequencer:
         self._is_sequential: bool = True
         """Only the handler's own task has requested events."""
         self._last_was_own: bool = True
-        self._overtaken: dict[str | TimerId, str] = {}
+        self.overtaken: dict[str | TimerId, str] = {}
+        """Stored events that the handler had not requested when it got a later one, with the name of that."""
+        self.outrun: list[str] = []
+        """New steps and waits that the handler has cancelled while stored events came first."""
         self._unstored: deque[Write] = deque()
         self._notes: deque[Write] = deque()
         """Unstored entries that are no events."""
@@ -160,7 +163,12 @@ class Sequencer:
         if not self.take_turn(name, turn):
             self._expected.pop(name, None)
             is_own = asyncio.current_task() is self._run.own_task
-            await self._enqueue(turn, number, name, is_own=is_own, is_call=is_call)
+            released = self._enqueue(turn, number, name, is_own=is_own, is_call=is_call)
+            try:
+                await released
+            finally:
+                if turn is NEW and released.cancelled() and not self.is_ending:
+                    self.outrun.append(name)
 
     async def catch_up(self, name: str) -> None:
         """Wait until the events stored before an entry have had their turns; all, if the entry is not stored."""
@@ -195,7 +203,7 @@ class Sequencer:
     def overtaken_by(self, name: str) -> str | None:
         """Return the later stored event that a concurrent handler got while it had not requested this one."""
         is_cleanup = cancels_of(asyncio.current_task())  # `ctx.first` may cancel a loser later than before
-        return None if self._is_sequential or is_cleanup else self._overtaken.get(name)
+        return None if self._is_sequential or is_cleanup else self.overtaken.get(name)
 
     @contextmanager
     def hold(self) -> Generator[None]:
@@ -450,7 +458,7 @@ class Sequencer:
         if turn is NEW:
             self._has_arrivals = False
         elif released and released[0].number:
-            self._overtaken |= dict.fromkeys(missing, released[0].name)
+            self.overtaken |= dict.fromkeys(missing, released[0].name)
         self._last_was_own = [each.is_own for each in released] == [True]
         for each in released:
             each.released.set_result(None)
