@@ -15,7 +15,7 @@ from flowfabric.contract.attempt import AttemptReadLog
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.suspension import SuspensionList, WaitpointRead
-from flowfabric.worker import Worker
+from flowfabric.worker import Worker, changed_steps
 from tests.worker.rig import Rig, until
 
 done: Counter[str] = Counter()
@@ -377,3 +377,36 @@ async def test_a_renamed_step_that_loses_its_race_gets_a_warning(rig: Rig, name:
     assert ("'bid' is new, and nothing asks any more for 'offer'" in await log_of(rig, run)) == (
         name == "bid"
     )
+
+
+def in_branches(names: tuple[str, ...], **options: Any) -> App:
+    """Make a task whose branches finish in the order of their names."""
+    app = App("shop")
+
+    @app.task(**options)
+    async def refund(ctx: Context) -> None:
+        async def after(count: int, name: str) -> None:
+            await until(lambda: done.total() >= count)
+            pay(name)
+
+        await asyncio.gather(*(ctx.step(name, after, at, name) for at, name in enumerate(names)))
+        await ctx.wait_for_signal("review")
+
+    return app
+
+
+@pytest.mark.parametrize("on_changed_steps", ["run", "ask"])
+@pytest.mark.parametrize("place", range(3))
+async def test_a_renaming_is_noticed_in_each_branch(rig: Rig, place: int, on_changed_steps: str) -> None:
+    names = ("first", "second", "third")
+    run = await begun(rig, in_branches(names))
+    renamed = (*names[:place], "pay", *names[place + 1 :])
+    async with Worker(rig.stores, in_branches(renamed, on_changed_steps=on_changed_steps)):
+        await rig.answer(run, "review", b"1")
+        if on_changed_steps == "ask":
+            await until(lambda: has_waitpoint(rig, run, changed_steps.question_about("pay", "")[0]))
+            assert "pay" not in done
+        else:
+            await rig.result(run)
+    if on_changed_steps == "run":
+        assert f"'pay' is new, and nothing asks any more for {names[place]!r}" in await log_of(rig, run)

@@ -314,8 +314,7 @@ def warn(run: Attempt, error: BaseException | None) -> None:
 
 def _warn_of_lost_race(steps: Steps, kept: StoredJournal) -> None:
     """Warn of a new name that may be that of a stored step or wait, and has come too late for a race or time limit."""
-    overtaken = (each for each in steps.sequencer.overtaken if isinstance(each, str))
-    former = next((each for each in overtaken if _is_skipped(steps, kept, each)), None)
+    former = next(iter(left_of(steps) or left_of(steps, are_waits=True)), None)
     name = next((each for each in steps.sequencer.outrun if not is_stored(steps, kept, each)), None)
     if name is not None and former is not None:
         TaskLog(steps.run).warning(

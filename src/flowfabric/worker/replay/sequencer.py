@@ -84,8 +84,9 @@ class Sequencer:
         self._is_sequential: bool = True
         """Only the handler's own task has requested events."""
         self._last_was_own: bool = True
-        self.overtaken: dict[str | TimerId, str] = {}
-        """Stored events that the handler had not requested when it got a later one, with the name of that."""
+        self._overtaken: dict[str | TimerId, str] = {}
+        self.has_new: bool = False
+        """The handler has requested a step, wait or call that no earlier start has stored."""
         self.outrun: list[str] = []
         """New steps and waits that the handler has cancelled while stored events came first."""
         self._unstored: deque[Write] = deque()
@@ -108,7 +109,7 @@ class Sequencer:
         self._rounds: int = 0
         self._is_closed: bool = False
         self.passed_by: list[str] = []
-        """Stored events that the handler had not requested when it began something new, or undone."""
+        """Stored events that the handler had not requested when it requested something new, or undone."""
         self.unreached: list[str] = []
         """Stored events that the handler had not requested when it ended."""
         self.causes: list[tuple[BaseException | Timer, str]] = []
@@ -203,7 +204,7 @@ class Sequencer:
     def overtaken_by(self, name: str) -> str | None:
         """Return the later stored event that a concurrent handler got while it had not requested this one."""
         is_cleanup = cancels_of(asyncio.current_task())  # `ctx.first` may cancel a loser later than before
-        return None if self._is_sequential or is_cleanup else self.overtaken.get(name)
+        return None if self._is_sequential or is_cleanup else self._overtaken.get(name)
 
     @contextmanager
     def hold(self) -> Generator[None]:
@@ -453,12 +454,13 @@ class Sequencer:
         released = self._pop_turn(turn)
         for name in missing:
             del self._expected[name]
-        if turn is NEW or (missing and (kept := self._journal.kept) and kept.has_only_repeated):
+        is_new = turn is NEW or self.has_new  # other branches go on with their stored events
+        if is_new or (missing and (kept := self._journal.kept) and kept.has_only_repeated):
             self.passed_by += [name for name in missing if isinstance(name, str)]
         if turn is NEW:
             self._has_arrivals = False
         elif released and released[0].number:
-            self.overtaken |= dict.fromkeys(missing, released[0].name)
+            self._overtaken |= dict.fromkeys(missing, released[0].name)
         self._last_was_own = [each.is_own for each in released] == [True]
         for each in released:
             each.released.set_result(None)
