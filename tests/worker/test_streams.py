@@ -15,7 +15,7 @@ from flowfabric.contract.backend import Backend
 from flowfabric.contract.errors import RetentionLimitExceeded
 from flowfabric.contract.execution import ResultCompleted, ResultFailed
 from flowfabric.contract.step import StepList
-from flowfabric.contract.stream import Frame, FramePage, StreamTail
+from flowfabric.contract.stream import Frame, FramePage, StreamRead, StreamTail
 from flowfabric.worker import App, Context, RetryableError, SyncContext, Worker
 from tests.worker.rig import Rig, until
 
@@ -239,3 +239,30 @@ async def test_frames_keep_their_type_and_bytes(backend: Backend, rig: Rig) -> N
         ("event", "application/json", b'{"live":1}', "best_effort"),
     ]
     assert frames[1].correlation_id == "c-1"
+
+
+@app.task
+async def streams_in_its_first_life(ctx: Context, is_first: bool = True) -> None:
+    if is_first:
+        await ctx.step("book", list)
+        await ctx.undo("book", asyncio.sleep, 0)
+        if ctx.attempt:
+            await ctx.sleep("nap", "1s")
+        await ctx.stream("booked")
+        await ctx.begin_anew(is_first=False)
+    await ctx.wait_for_signal("confirmed")
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    return app
+
+
+async def test_a_rerun_from_an_earlier_life_has_all_frames(ff) -> None:
+    run = ff.client.run((await ff.submit(streams_in_its_first_life)).id)
+    await run.cancel()
+    await ff.advance(seconds=1)
+    await run.rerun()
+    await ff.advance(seconds=5)
+    page = await ff.backend.stream.read(StreamRead(execution_id=run.id, attempt_index=1))
+    assert [frame.payload.data for frame in page.frames] == [b'"booked"']

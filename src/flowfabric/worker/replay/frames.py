@@ -75,7 +75,8 @@ class WrittenFrames:
         if self._known is None:
             self._known = []
             for step in steps:
-                if step.attempt_index == self._run.lease.attempt_index:
+                # By name: a rerun that goes back to an earlier life stores its entries again.
+                if step.name.startswith(f"{WRITTEN}{self._run.lease.attempt_index}."):
                     entry = _ENTRY.decode(step.payload.data)
                     self._known[entry.start :] = entry.digests
             self._entries = len(steps)
