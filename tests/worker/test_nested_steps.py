@@ -321,7 +321,7 @@ def journey(way: str, short: str = "short"):
     async def task(ctx: Context) -> None:
         async def outer() -> None:
             await ctx.step("inner", asyncio.sleep, 1)
-            await asyncio.sleep(1)
+            await asyncio.sleep(1)  # sleeps: by virtual time
             if way == "failed":
                 raise ConnectionError
 

@@ -454,7 +454,7 @@ class Sequencer:
         released = self._pop_turn(turn)
         for name in missing:
             del self._expected[name]
-        is_new = turn is NEW or self.has_new  # other branches go on with their stored events
+        is_new = turn is NEW or self.has_new  # a new step waits while other branches get their stored events
         if is_new or (missing and (kept := self._journal.kept) and kept.has_only_repeated):
             self.passed_by += [name for name in missing if isinstance(name, str)]
         if turn is NEW:
