@@ -80,3 +80,24 @@ async def test_a_further_step_runs_once_without_a_question(ff, way: str) -> None
     await run.rerun()
     await ff.advance(seconds=5)
     assert happened == ["book hotel", "book taxi"]
+
+
+@app.task
+async def hurried(ctx: Context) -> None:
+    await ctx.undo("hotel", len, "")
+    booking = asyncio.create_task(ctx.step("hotel", asyncio.sleep, 10 * ctx.attempt))
+    in_time, _ = await asyncio.wait([booking], timeout=5)
+    await ctx.step("thanks" if in_time else "complaint", len, "")
+    await booking
+    await ctx.wait_for_signal("confirmed")
+
+
+async def test_a_warning_names_a_race_that_the_rerun_has_changed(ff) -> None:
+    """`formerly=` alone would be bad advice: the complaint would get the result of the thanks."""
+    run = ff.client.run((await ff.submit(hurried)).id)
+    await run.cancel()
+    await ff.advance(seconds=1)
+    await run.rerun()
+    await ff.advance(minutes=1)
+    (line,) = [str(each) async for each in run.log(follow=False) if "is new" in str(each)]
+    assert "repeating undone work has changed a race" in line

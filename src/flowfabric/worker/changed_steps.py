@@ -300,12 +300,11 @@ def warn(run: Attempt, error: BaseException | None) -> None:
         left = left_of(steps, are_waits=are_waits)
         if new and left:
             name, former = new[0], tried_name(left[0], kept.steps)
-            what, cure = "asked", "keep its name"
-            if not are_waits:
-                what, cure = (
-                    "done",
-                    f'write ctx.step("{name}", ..., formerly="{former}"), or use on_changed_steps="ask"',
-                )
+            what, cure = "asked" if are_waits else "done", "keep its name"
+            if not (are_waits or name.startswith("first of ")):
+                cure = f'write ctx.step("{name}", ..., formerly="{former}"), or use on_changed_steps="ask"'
+            if kept.repeated and not steps.sequencer.is_single:
+                cure += ". If the code is unchanged, repeating undone work has changed a race or a time limit"
             TaskLog(run).warning(
                 f"{name!r} is new, and nothing asks any more for {former!r}, which this run has {what}. If they are "
                 f"the same, it is {what} twice: {cure}"
