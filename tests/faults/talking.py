@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Final, Literal
 
 from flowfabric import App, Context
-from flowfabric.worker import undoing
+from flowfabric.worker import former_holders
 from tests.faults.witness import FOLDER_VARIABLE, Fact, Witness
 
 LEGS: Final = ("flight", "hotel", "car")
 ROUND: Final = 7
 """Messages after which a chat begins anew."""
-undoing.HEARD_WITHIN_MS = 1_000
+former_holders.HEARD_WITHIN_MS = 1_000
 
 app = App("talking")
 

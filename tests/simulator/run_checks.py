@@ -457,23 +457,11 @@ def check_undoing_once(outcome: Outcome, history: History) -> None:
 
 
 def check_undo_calls(outcome: Outcome, history: History) -> None:
-    """An undo function gets its stored arguments, and waits for the step's function in a worker that is heard."""
+    """An undo function gets its stored arguments."""
     stored = {(note.run, note.name) for note in history.notes["promised"] if not note.is_past}
     for undo in history.notes["undoing"]:
         if undo.is_replayed and (undo.run, undo.name) in stored and outcome.is_one_story(undo.run):
             history.violate("an undo function gets the arguments of a replay", undo, undo.run)
-        for work in history.notes["worked"]:
-            is_beside = (work.run, work.name) == (undo.run, undo.name) and work.began < undo.t < work.t
-            if is_beside and _is_heard(history, work, undo.t):
-                history.violate("a step is undone while it runs", (work, undo), undo.run)
-
-
-def _is_heard(history: History, work: Any, until: float) -> bool:
-    """Whether no fault has silenced the worker of a step, and no operator has marked it dead."""
-    marks = (each for each in history.notes["marks_dead"] if each.instance == str(work.by))
-    return not any(each.t < until for each in marks) and not any(
-        each.ended >= work.began and each.began < until for each in history.faults
-    )
 
 
 def check_signals(outcome: Outcome, history: History) -> None:

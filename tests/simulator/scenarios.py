@@ -11,7 +11,7 @@ import json
 import random
 from collections.abc import Iterable
 
-from tests.simulator import chats, meetings, pipelines, sagas, saving, second_tries, successes
+from tests.simulator import chats, meetings, overruns, pipelines, sagas, saving, second_tries, successes
 from tests.simulator.bounds import SMALL
 from tests.simulator.clients import ON_NAMESPACES, ON_RUNS
 from tests.simulator.cooperating import COOPERATING
@@ -136,6 +136,7 @@ def _draw(seed: str) -> list[Event]:
         *meetings.runs_for(events),
         *_without_keys(seed, events),
         *saving.draw(seed),
+        *overruns.draw(seed),
         *_at_scale(seed, kinds, items, operations_on_runs),
         *_stepwise(seed, kinds, items),
         *_redone(seed, kinds, items),

@@ -109,7 +109,7 @@ async def effect(run: str, item: Item, epoch: int, names: list[str]) -> str:
     if "key" in item:
         history.note("keyed", run, name=name, epoch=epoch, key=item["key"], life=item["life"])
     await pause(item["seconds"])
-    history.note("worked", run, name=name, began=began, number=number)
+    history.note("worked", run, name=name, began=began, number=number, epoch=epoch)
     if "is_refused" in item:
         raise PermanentError("it cannot be done")
     if number <= item.get("failures", 0):
@@ -189,7 +189,7 @@ class Interpreter(Cooperating):
             self.note("raises", error=error)
             raise
         finally:
-            self.note("end")
+            self.note("end", is_stopped=ctx._run.why_cancelled is not None)
 
     async def do(self, item: Item) -> Any:
         if self.is_plain and item["do"] in COOPERATING:

@@ -13,7 +13,7 @@ import pytest
 
 from flowfabric import App, Context, StepFailed
 from flowfabric.contract.states import PublicState
-from flowfabric.worker import Worker, undoing
+from flowfabric.worker import Worker, former_holders
 from flowfabric.worker.heartbeat import LeaseKeeper
 from tests.worker.rig import Rig, until
 
@@ -79,7 +79,7 @@ def test_a_step_that_is_given_up_before_it_gets_a_thread_never_runs(ff, by: str)
 @pytest.mark.parametrize("failures", [0, 4])
 async def test_an_undoing_waits_for_a_try_that_took_too_long(rig: Rig, monkeypatch, failures: int) -> None:
     """Else the refund would come before the payment. The worker's entry may be slow to reach the registry."""
-    monkeypatch.setattr(undoing, "LOOK_AGAIN_S", 0.05)
+    monkeypatch.setattr(former_holders, "LOOK_AGAIN_S", 0.05)
     shop, release, happened = App("shop"), threading.Event(), []
 
     def pay() -> None:

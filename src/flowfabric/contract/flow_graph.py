@@ -213,6 +213,11 @@ def member_id(flow_id: ExecutionId, name: str) -> ExecutionId:
     return ExecutionId(flow_id[:-36] + uuid)
 
 
+def is_member_id(execution_id: ExecutionId) -> bool:
+    """Say whether an id has the UUID version of `member_id`, as the ids of all called tasks do."""
+    return execution_id[-22] == "8"
+
+
 def call_id(caller_id: ExecutionId, since_ms: int, name: str, undone_at_ms: int = 0) -> ExecutionId:
     """Return the id of a called run. It follows from its name, and from since when the caller has its calls."""
     undone = f" {undone_at_ms}" if undone_at_ms else ""

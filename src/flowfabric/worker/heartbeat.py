@@ -163,6 +163,11 @@ class LeaseKeeper:
         if self._shared in TESTED:
             TESTED[self._shared].add(self)
 
+    @property
+    def is_started(self) -> bool:
+        """Whether it works by itself, and so sends news. The test kit drives its workers by hand."""
+        return self._loop is not None
+
     def announce(self, registration: WorkerRegister) -> None:
         """Register the worker again, soon, with what has changed."""
         self._registration = registration
@@ -230,6 +235,10 @@ class LeaseKeeper:
                 unheld.pop(held.lease.execution_id, None)
                 held.renew_now()
         self._early_losses.extend(unheld)
+        self.tick_now()
+
+    def tick_now(self) -> None:
+        """Send due renewals and news without waiting for the next tick."""
         if self._loop is not None and self._stores is not None:
             with suppress(RuntimeError):  # the thread has ended by itself
                 self._loop.call_soon_threadsafe(self._tick, self._stores)

@@ -129,9 +129,13 @@ class Slots:
         if kind in self._of_kind:
             self._of_kind[kind] += 1
 
-    def end(self, kind: str) -> None:
+    def end(self) -> None:
         """Free a handler's slot; its report may still be on its way."""
         self.running -= 1
+        self.wake()
+
+    def leave_cap(self, kind: str) -> None:
+        """Count an attempt no more towards its task's cap."""
         if kind in self._of_kind:
             self._of_kind[kind] -= 1
             claim = self._capped_claim
@@ -140,7 +144,7 @@ class Slots:
                 self._capped_claim = None
                 self._restarting = True
                 claim.cancel()
-        self.wake()
+            self.wake()
 
     def note_stuck(self, kind: str, change: int) -> None:
         """Count handlers that are stuck, one more or less. They still count towards their task's cap."""

@@ -30,12 +30,12 @@ from flowfabric.worker import calls
 from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.errors import HandlerError, PermanentError, reduce_without_init
 from flowfabric.worker.flow_members import RawTask
+from flowfabric.worker.former_holders import LOOK_AGAIN_S
 from flowfabric.worker.members import read_members, tasks_in
 from flowfabric.worker.steps import steps_of
 from flowfabric.worker.undo import undoer_of
 from flowfabric.worker.undone import Undoer, UndoRecord, read_undoers
 
-LOOK_AGAIN_S: Final = 2.0
 ONE_BY_ONE_MAX: Final = 100
 """More tasks that are undone at once make one workflow: each end of a call reads the caller's other calls."""
 FORMER_TAG: Final = "flow.undoes_after"

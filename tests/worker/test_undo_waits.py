@@ -1,0 +1,161 @@
+"""A refund waits for its payment, also if that still runs in a called task, a stopping worker or a crowded one."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from functools import partial
+
+import pytest
+from structlog.testing import capture_logs
+
+from flowfabric import App, Client, Context, SyncContext
+from flowfabric.contract import limits
+from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.states import PublicState
+from flowfabric.contract.worker import WorkerList
+from flowfabric.worker import Worker, former_holders, unfinished
+from tests.worker.rig import Rig, until
+
+app = App("shop")
+happened: list[str] = []
+may_end = threading.Event()
+
+
+@pytest.fixture(autouse=True)
+def flowfabric_app(monkeypatch: pytest.MonkeyPatch) -> Iterator[App]:
+    monkeypatch.setattr(former_holders, "HEARD_WITHIN_MS", 0)
+    monkeypatch.setattr(former_holders, "LOOK_AGAIN_S", 0.1)
+    monkeypatch.setattr(unfinished, "LOOK_EVERY_S", 0.05)
+    happened.clear()
+    may_end.clear()
+    yield app
+    may_end.set()
+
+
+def pay() -> None:
+    happened.append("begun")
+    may_end.wait(60)
+    happened.append("paid")
+
+
+async def refund() -> None:
+    happened.append("refunded")
+
+
+@app.task
+def charge(_: int = 0) -> None:
+    pay()
+
+
+@app.task
+async def charge_briefly(ctx: Context) -> None:
+    await ctx.using(timeout=0.5).step("pay", pay)
+
+
+@app.task
+async def charge_in_a_branch(ctx: Context) -> None:
+    async def pay_async() -> None:
+        await asyncio.to_thread(pay)
+
+    await next(asyncio.as_completed([ctx.step("pay", pay_async)]))
+
+
+@app.task
+async def delegate(ctx: Context) -> None:
+    await ctx.map(charge, [1])
+
+
+@app.task
+async def order(ctx: Context, task: str) -> None:
+    await ctx.undo(task, refund)
+    await ctx.call(app.find(task))
+
+
+@app.task
+def order_itself(ctx: SyncContext) -> None:
+    ctx.undo("pay", refund)
+    ctx.step("pay", pay)
+
+
+async def expect_waiting(rig: Rig, *runs: ExecutionId) -> None:
+    """Let the payments end once all undoings have found them running."""
+
+    async def has_looked(run: ExecutionId) -> bool:
+        undoing = (await rig.describe(run)).undoing
+        progress = undoing and undoing.execution_id and (await rig.describe(undoing.execution_id)).progress
+        return "refunded" in happened or bool(progress and "still runs" in progress.message)
+
+    for run in runs:
+        await until(partial(has_looked, run))
+    may_end.set()
+    for run in runs:
+        await rig.undoer(run, PublicState.COMPLETED)
+    assert happened == [each for each in ("begun", "paid", "refunded") for _ in runs]
+
+
+@pytest.mark.parametrize("task", ["charge", "charge_briefly", "charge_in_a_branch", "delegate"])
+async def test_a_called_task_without_undo_functions(rig: Rig, task: str) -> None:
+    async with Worker(rig.stores, app, lease_ttl="2s"):
+        run = await rig.submit(order, task=task)
+        await until(lambda: bool(happened))
+        if task != "charge_briefly":
+            await Client(rig.stores).run(run).cancel()
+        await expect_waiting(rig, run)
+
+
+async def test_a_worker_that_stops(rig: Rig) -> None:
+    with capture_logs() as lines:
+        async with Worker(rig.stores, app, lease_ttl="2s") as first:
+            run = await rig.submit(order_itself)
+            await until(lambda: bool(happened))
+            await Client(rig.stores).run(run).cancel()
+            async with Worker(rig.stores, app, lease_ttl="2s"):
+                stopping = asyncio.create_task(first.stop())
+                await until(lambda: stopping.done() or "worker_waits_for_unfinished" in str(lines))
+                await expect_waiting(rig, run)
+                await stopping
+
+
+@pytest.mark.parametrize(
+    "capabilities",
+    [["x" * (limits.CAPABILITY_BYTES_MAX - 160)], [f"c{n}" for n in range(limits.CAPABILITY_TOKENS_MAX - 4)]],
+    ids=["bytes", "tokens"],
+)
+async def test_more_runs_than_a_registration_has_room_for(rig: Rig, capabilities: list[str]) -> None:
+    async def counts_all() -> bool:
+        (worker,) = (await rig.stores.worker.list(WorkerList())).workers
+        return (worker.stuck, len(worker.unfinished), worker.more_unfinished) == (4, 1, 3)
+
+    async with Worker(rig.stores, app, lease_ttl="2s", capabilities=capabilities):
+        runs = [await rig.submit(order_itself) for _ in range(4)]
+        await until(lambda: len(happened) == len(runs))
+        for run in runs:
+            await Client(rig.stores).run(run).cancel()
+        await until(counts_all)
+        await expect_waiting(rig, *runs)
+
+
+@app.task
+async def archive() -> None:
+    await asyncio.Event().wait()
+
+
+@app.task
+async def start_archive(ctx: Context) -> None:
+    await ctx.submit(archive)
+
+
+@app.task
+async def fails_later(ctx: Context) -> None:
+    await ctx.undo("start_archive", refund)
+    await ctx.call(start_archive)
+    await ctx.sleep("a while", 1)
+    raise ValueError("sold out")
+
+
+def test_not_a_task_that_outlives_its_submitter(ff) -> None:
+    ff.submit(fails_later)
+    ff.advance(seconds=2)
+    assert happened == ["refunded"]
