@@ -85,6 +85,7 @@ class Run:
 class Outcome:
     def __init__(self, history: History, *, has_own_clock: bool, retention_ms: int, servers: int) -> None:
         self.retention_ms, self.servers = retention_ms, servers
+        self.read_at = Loop.current.time()
         self.runs: dict[str, Run] = {}
         """Without those that retention has removed."""
         self.budgets: list[tuple[str, Any]] = []

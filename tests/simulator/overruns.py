@@ -12,17 +12,20 @@ from tests.simulator.drawer import SECONDS, Event
 from tests.simulator.history import History
 from tests.simulator.limit_checks import find_too_many, lease_span
 from tests.simulator.outcome import NEVER, Outcome
-from tests.simulator.tasks import MAX_RUNNING, OPTIONS, Item
+from tests.simulator.tasks import MAX_RUNNING, OPTIONS, PAID, Item
 
-KINDS = ("special", "special", "capped", "capped", "threaded", "timed", "isolated")
+KINDS = ("special", "special", "capped", "capped", "threaded", "timed", "isolated", *PAID)
 
 
 def draw(seed: str) -> list[Event]:
     """Return callers with a deed. They are ended while a task below them is in a step that no cancel stops."""
     chance, events = random.Random(f"{seed}/overruns"), []
-    kind, at = chance.choice(KINDS), chance.choice([0, SECONDS + 5])  # workers have room by then
+    kind = chance.choice(KINDS)
+    at = chance.choice([0, SECONDS + 5]) * (
+        kind not in PAID
+    )  # by then workers have room, and the budget has none
     for number in range(4 * (chance.random() < 0.2)):
-        run, plan = f"overrun{number}", [_slow_item(chance)]
+        run, plan = f"overrun{number}", [_slow_item(chance, kind)]
         for level, called in enumerate([kind, "simple"][: chance.choice([1, 1, 2])]):
             how = chance.choice(["call", "call", "map", "workflow", "submit"])
             call = {"do": "call", "name": f"call{level}", "how": how, "catch": 0, "kinds": [called]}
@@ -31,14 +34,16 @@ def draw(seed: str) -> list[Event]:
         events.append(
             {"act": "submit", "id": run, "namespace": "default", "kind": "simple", "t": at, "plan": plan}
         )
-        stop = {"act": "operate", "run": run, "t": at + 1 + 2 * number + chance.choice([0, 0.002, 3])}
-        stop["ops"] = [{"op": chance.choice(["cancel", "cancel", "deadline", "fail"]), "x": 0}]
+        stop = {"act": "operate", "run": run, "t": at + 1 + number + chance.choice([0, 0.002, 0.5])}
+        stop["ops"] = [{"op": chance.choice([*["cancel"] * 4, "deadline", "fail"]), "x": 0}]
         events.append(stop | ({"below": chance.randrange(10**6)} if chance.random() < 0.3 else {}))
     return events
 
 
-def _slow_item(chance: random.Random) -> Item:
+def _slow_item(chance: random.Random, kind: str) -> Item:
     step = {"do": "step", "name": "slow", "seconds": chance.choice([4, 7, 9])}
+    if kind in PAID:
+        return {"do": "as_completed", "name": "all", "items": [step | {"do": "spend", "tokens": 2}]}
     return chance.choice(
         [
             step | {"blocking": 1},

@@ -59,7 +59,8 @@ def check_fences(outcome: Outcome, history: History) -> None:
         fence = getattr(call.command, "fence", None)
         if fence is None or not call.is_ok or outcome.may_be_forgotten(run := call.command.execution_id):
             continue
-        if outcome.epoch_at(run, call.began - 0.001) > fence.lease_epoch and call.name != "lease.release":
+        may_be_late = call.name == "lease.release" or getattr(call.command, "is_late", False)
+        if outcome.epoch_at(run, call.began - 0.001) > fence.lease_epoch and not may_be_late:
             earlier = [
                 at
                 for at, _, command in history.requests

@@ -500,7 +500,7 @@ class Interpreter(Cooperating):
 
         async def buy() -> str:
             await pause(item["seconds"])
-            self.note("spending", tokens=tokens)
+            self.note("spending", tokens=tokens, is_late=ctx.is_cancelled)
             began = now()
             try:
                 await _result((ctx.report_usage if self.is_plain else ctx.usage.report)(tokens=tokens))

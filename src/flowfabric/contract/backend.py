@@ -15,7 +15,7 @@ import msgspec
 
 from flowfabric.contract.attempt import AttemptStore
 from flowfabric.contract.audit import AuditEntry, AuditStore
-from flowfabric.contract.budget import BudgetStore
+from flowfabric.contract.budget import BudgetSpend, BudgetStore
 from flowfabric.contract.change import ChangeStore
 from flowfabric.contract.edge import EdgeStore
 from flowfabric.contract.execution import (
@@ -70,6 +70,7 @@ class Capabilities(msgspec.Struct, frozen=True, kw_only=True):
 
 
 DISPENSABLE: Final[Mapping[type[msgspec.Struct], tuple[str, ...]]] = {
+    BudgetSpend: ("is_late",),
     ExecutionCreate: ("fairness_key", "weight"),
     ExecutionFail: ("runs_on", "traceback"),
     ExecutionReadContext: ("in_parts",),

@@ -1,11 +1,12 @@
-"""Spending from budgets: by those who run, out of what is kept back for them first, and by others.
+"""Spending from budgets: by running tasks, out of their reservations first, and by others.
 
-What somebody who runs reports has been spent, and counts whole. It is told when that passes a limit, and starts nothing
-more before there is room.
+Usage that a task reports has been spent, and counts whole. If it passes a limit, the task starts nothing more before
+there is room.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 from msgspec.structs import replace
@@ -13,8 +14,22 @@ from msgspec.structs import replace
 from flowfabric.contract import limits
 from flowfabric.contract.budget import BudgetReportUsage, BudgetReserve, BudgetSpend, HardBreach, UsageApplied
 from flowfabric.contract.errors import BudgetNotFound, InvalidInput
-from flowfabric.contract.limit import Amounts, Entry, Held, Holder, Limit, Share, key_of, standing_of_value
+from flowfabric.contract.execution import ExecutionSnapshot
+from flowfabric.contract.limit import (
+    Amounts,
+    Entry,
+    Held,
+    Holder,
+    Limit,
+    Need,
+    Share,
+    key_of,
+    standing_of_value,
+    value_of,
+)
+from flowfabric.contract.payloads import Payload
 from flowfabric.rules import ledger, limit as rules
+from flowfabric.rules.admission import for_value
 from flowfabric.rules.limit_book import Book
 
 
@@ -183,20 +198,38 @@ def report(book: Book, command: BudgetReportUsage) -> UsageApplied | HardBreach:
     held = rules.passing(limit, before, {}, command.usage)
     if held is not None:
         return breach(book, place, limit, held)
-    passed: list[str] = []
-    after = _noting_soft(book, limit, before, rules.spend(limit, before, {}, command.usage)[0], passed)
     value = command.value if limit.per and command.value is not None else ""
+    entry = Entry(book.now_ms, 0, command.execution_id or "", "", command.spender, command.usage, remembered)
+    return UsageApplied(passed=_count(book, place, limit, value, entry))
+
+
+def spend_late(
+    book: Book, command: BudgetSpend, run: ExecutionSnapshot, needs: Iterable[Need], payload: Payload
+) -> UsageApplied:
+    """Count the usage of a task that may have lost its shares. The ledgers remember the report instead."""
+    passed: tuple[str, ...] = ()
+    is_repeated = False
+    for need in needs:
+        limit = book.limit(need.limit)
+        if limit is None or limit.concept != "budget" or not rules.of_budget(limit, command.usage):
+            continue
+        remembered = command.report_id and ledger.report_key(need.limit, run.execution_id + command.report_id)
+        if remembered and ledger.is_reported(book, remembered):
+            is_repeated = True
+            continue
+        value = value_of(payload, limit.per)[: limits.NAME_LENGTH_MAX] if limit.per else ""
+        entry = Entry(book.now_ms, 0, run.execution_id, run.kind, run.creator, command.usage, remembered)
+        passed += _count(book, for_value(need, limit, payload).standing, limit, value, entry)
+    return UsageApplied(repeated=is_repeated, passed=passed)
+
+
+def _count(book: Book, place: str, limit: Limit, value: str, entry: Entry) -> tuple[str, ...]:
+    """Count usage without a share, and enter it in the ledger. Return the soft limits that it passes."""
+    before, passed = book.standing(place), list[str]()
+    after = _noting_soft(book, limit, before, rules.spend(limit, before, {}, entry.used)[0], passed)
     book.stand(place, replace(after, value=value, spent_at_ms=book.now_ms))
-    entry = Entry(
-        book.now_ms,
-        after.period_began_ms,
-        command.execution_id or "",
-        "",
-        command.spender,
-        rules.of_budget(limit, command.usage),
-        remembered,
-    )
-    ledger.note(book, key, entry)
-    if remembered:
-        ledger.remember(book, remembered)
-    return UsageApplied(passed=tuple(passed))
+    counted = replace(entry, period_began_ms=after.period_began_ms, used=rules.of_budget(limit, entry.used))
+    ledger.note(book, place.partition("~")[0], counted)
+    if entry.report:
+        ledger.remember(book, entry.report)
+    return tuple(passed)

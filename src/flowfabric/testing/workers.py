@@ -14,6 +14,7 @@ from flowfabric.contract.worker import WorkerListen
 from flowfabric.testing.stand_ins import StandIns
 from flowfabric.worker import App, Worker
 from flowfabric.worker.heartbeat import LeaseKeeper
+from flowfabric.worker.leases import KILLED
 from flowfabric.worker.task import AnyTask
 
 CONCURRENCY: Final = 1_000
@@ -77,7 +78,7 @@ class Workers:
         """End all tasks as the death of their process would. New workers take over at the next claim."""
         self._are_killed = True
         for worker in self._started:
-            worker.die("worker_killed")
+            worker.die(KILLED)
 
     async def stop(self) -> None:
         """Stop all without waiting for their tasks."""

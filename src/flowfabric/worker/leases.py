@@ -45,6 +45,8 @@ DRAINING: Final = "draining"
 EXECUTION_DEADLINE: Final = "execution_deadline"
 CANCELLED: Final = "cancelled"
 """A deliberate cancel, which is logged without a warning."""
+KILLED: Final = "worker_killed"
+"""A test imitates the death of the worker's process."""
 NOT_KEPT: Final = "not_kept"
 """Its worker has stopped to renew it."""
 UNHEALTHY_AFTER: Final = 3

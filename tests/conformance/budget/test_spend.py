@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import uuid
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
 from flowfabric.backends.composed.limits import operations
 from flowfabric.contract import limits
 from flowfabric.contract.budget import HardBreach, UsageApplied
 from flowfabric.contract.errors import ExecutionNotActive, InvalidInput, LeaseExpired, StaleLease
+from flowfabric.contract.payloads import Payload
 from tests.conformance.budget.test_create import spending
 from tests.conformance.world import TTL_MS, World
 
@@ -167,3 +170,26 @@ async def test_the_next_lease_begins_during_the_call(
         await report()
     found = await world.budget.describe(budget_id="b")
     assert (found.used, found.reserved) == ({"tokens": 5 * (verb == "spend")}, {"tokens": 10})
+
+
+@pytest.mark.every_store
+@pytest.mark.parametrize("end", ["none", "cancel", "two takeovers"])
+async def test_a_late_report(world: World, end: str) -> None:
+    """It counts once in each budget, past the limit too, whatever has become of its lease."""
+    await world.budget.create(budget_id="b", hard={"tokens": 100}, per="tenant")
+    await world.budget.create(budget_id="namespace", soft={"tokens": 50})
+    lease = await world.leased(policy=spending(10), input=Payload(b'{"tenant":"acme"}'))
+    if end == "cancel":
+        await world.execution.cancel(execution_id=lease.execution_id)
+    for _ in range(2 * (end == "two takeovers")):
+        await world.advance(TTL_MS)
+        await world.claim_one()
+    report = partial(world.budget.spend, usage={"tokens": 120}, report_id="once", is_late=True)
+    with pytest.raises((StaleLease, ExecutionNotActive)):
+        await report(replace(lease, attempt_id=str(uuid.uuid4())))
+    assert await report(lease) == UsageApplied(passed=("namespace.tokens",))
+    assert await report(lease) == UsageApplied(repeated=True)
+    assert (await world.history(lease.execution_id))[-1].reason == "namespace.tokens"
+    for budget, by, name in (("b", "value", "acme"), ("namespace", "execution", lease.execution_id)):
+        (spent,) = (await world.budget.list_usage(budget_id=budget, by=by)).spent
+        assert (spent.name, spent.used) == (name, {"tokens": 120})

@@ -28,12 +28,17 @@ from flowfabric.contract.budget import (
 from flowfabric.contract.documents import DocumentKind, Wanted
 from flowfabric.contract.errors import (
     BudgetNotFound,
+    ExecutionNotActive,
     ExecutionNotFound,
     FlowFabricError,
+    LeaseExpired,
+    LeaseRevoked,
     QuotaNotFound,
+    StaleLease,
     Unavailable,
 )
-from flowfabric.contract.execution import ExecutionProgress, Loaded
+from flowfabric.contract.execution import ExecutionDescribe, ExecutionProgress, Loaded
+from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.limit import (
     INDEX_KEY,
     OTHER_BUDGETS,
@@ -42,6 +47,7 @@ from flowfabric.contract.limit import (
     PassedOn,
     book_of,
     key_of,
+    needs_of,
     passed_on,
     standing_of_value,
 )
@@ -58,6 +64,7 @@ from flowfabric.rules import defining, spending, transitions
 from flowfabric.rules.admission import is_admitted, resumable
 from flowfabric.rules.decision import Decision
 from flowfabric.rules.execution import hurry
+from flowfabric.rules.fencing import had_lease
 from flowfabric.rules.lease_holder import accept
 from flowfabric.rules.ledger import report_key
 from flowfabric.rules.limit_book import Book, holder_key, wants_of_need
@@ -230,7 +237,38 @@ async def report_usage(decided: Engine, command: BudgetReportUsage) -> UsageAppl
 
 async def spend(decided: Engine, command: BudgetSpend) -> UsageApplied | HardBreach:
     """Report the usage of a running task."""
+    if command.is_late:
+        return await _spend_late(decided, command)
     return await _of_holder(decided, command, lambda book: spending.spend(book, command))
+
+
+async def _spend_late(decided: Engine, command: BudgetSpend) -> UsageApplied:
+    """Count usage under a lease that the run has, or has had."""
+    execution_id, fence = command.execution_id, command.fence
+    try:
+        await decided.read_held(execution_id, fence)
+    except (ExecutionNotActive, LeaseExpired, LeaseRevoked, StaleLease):
+        if not (
+            fence and await decided.decide(execution_id, lambda run, _: had_lease(run, fence), fence=fence)
+        ):
+            raise
+    run = await decided.stores["execution"].describe(ExecutionDescribe(execution_id=execution_id))
+    admission = decided.admissions.of(run.namespace)
+    if time.monotonic() >= admission.implied.fresh_until:
+        await admission.refresh()
+    policy, payload = (
+        admission.implied.policy_of(run.kind, run.policy, run.tags),
+        await admission.read_input(run),
+    )
+    needs = admission.implied.added_to(needs_of(run.kind, policy, payload), run.lane)
+    if not needs:
+        return UsageApplied()
+    outcome: UsageApplied = await admission.book.decide(
+        lambda book: spending.spend_late(book, command, run, needs, payload),
+        [want for need in needs for want in wants_of_need(need)],
+    )
+    await _note_soft_limits(decided, execution_id, outcome.passed)
+    return outcome
 
 
 async def reserve(decided: Engine, command: BudgetReserve) -> UsageApplied | HardBreach:
@@ -257,16 +295,20 @@ async def _of_holder(
     }
     outcome = await _decide_admitted(decided, book, command, rule, wants) or UsageApplied()
     count_breach(outcome)
-    if isinstance(outcome, UsageApplied) and outcome.passed:
-
-        def note_event(loaded: Loaded, now_ms: int) -> Decision[Any]:
-            reason = " ".join(outcome.passed)[: limits.REASON_BYTES_MAX]
-            event = transitions.event(loaded.record, LeaseEventName.SOFT_LIMIT, now_ms, reason=reason)
-            return accept(loaded, replace(loaded.record, last_mutation_at_ms=now_ms), None, event)
-
-        with after_change("the usage is counted"):
-            await decided.decide(command.execution_id, note_event)
+    if isinstance(outcome, UsageApplied):
+        await _note_soft_limits(decided, command.execution_id, outcome.passed)
     return outcome
+
+
+async def _note_soft_limits(decided: Engine, execution_id: ExecutionId, passed: Sequence[str]) -> None:
+    def note_event(loaded: Loaded, now_ms: int) -> Decision[Any]:
+        reason = " ".join(passed)[: limits.REASON_BYTES_MAX]
+        event = transitions.event(loaded.record, LeaseEventName.SOFT_LIMIT, now_ms, reason=reason)
+        return accept(loaded, replace(loaded.record, last_mutation_at_ms=now_ms), None, event)
+
+    if passed:
+        with after_change("the usage is counted"):
+            await decided.decide(execution_id, note_event)
 
 
 QUOTA: Final = {

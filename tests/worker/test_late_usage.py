@@ -1,0 +1,109 @@
+"""Usage that a task reports after its cancel or timeout has been spent, and counts."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+import pytest
+from structlog.testing import capture_logs
+
+from flowfabric import App, Client, Context, SyncContext, current_context
+from flowfabric.contract.errors import Unavailable
+from flowfabric.worker import Worker
+from tests.worker.rig import Rig, until
+
+app = App("models")
+contexts: list[SyncContext] = []
+happened: list[str] = []
+answered = threading.Event()
+
+
+@pytest.fixture(autouse=True)
+def flowfabric_app() -> App:
+    contexts.clear()
+    happened.clear()
+    answered.clear()
+    return app
+
+
+def ask() -> None:
+    contexts.append(ctx := current_context())
+    answered.wait(60)
+    try:
+        ctx.report_usage(tokens=40)
+        happened.append("goes on")
+    finally:
+        happened.append("ends")
+
+
+@app.task(budget="model")
+def plain(ctx: SyncContext) -> None:
+    with ctx.reserve(tokens=50):
+        ask()
+
+
+@app.task(budget="model")
+async def in_a_thread(ctx: Context, timeout: float | None = None) -> None:
+    await ctx.using(timeout=timeout).step("ask", ask)
+
+
+@pytest.mark.parametrize("case", ["plain", "in_a_thread", "step timeout"])
+async def test_from_a_thread(rig: Rig, case: str) -> None:
+    client = Client(rig.stores)
+    await client.budgets.set("model", {"tokens": 100})
+    async with Worker(rig.stores, app):
+        if case == "step timeout":
+            await rig.run(in_a_thread, timeout=0.5)
+        else:
+            run = await client.submit(case)
+            await until(lambda: bool(contexts))
+            await run.cancel()
+            await until(lambda: contexts[0].is_cancelled)
+        answered.set()
+        await until(lambda: "ends" in happened)
+    assert happened == ["ends"]
+    assert [each.used for each in await client.budgets.usage("model")] == [{"tokens": 40}]
+
+
+@app.task(budget="model", timeout="5s", retries=9, backoff="1s")
+async def streams(ctx: Context) -> None:
+    happened.append("begins")
+    try:
+        await asyncio.Event().wait()
+    finally:
+        await ctx.usage.report(tokens=40)
+
+
+async def test_a_budget_stops_the_retries_of_timeouts(ff) -> None:
+    await ff.client.budgets.set("model", {"tokens": 100})
+    await ff.client.submit(streams)
+    await ff.advance(minutes=5)
+    assert happened == ["begins"] * 3
+
+
+async def test_the_log_has_usage_that_an_outage_loses(ff, monkeypatch) -> None:
+    async def refuse(_) -> None:
+        raise Unavailable("the store is away")
+
+    await ff.client.budgets.set("model", {"tokens": 100})
+    monkeypatch.setattr(ff.backend.budget, "spend", refuse)
+    with capture_logs() as lines:
+        await ff.client.submit(streams)
+        await ff.advance(seconds=8)
+    assert [each["usage"] for each in lines if each["event"] == "usage_unconfirmed"] == [{"tokens": 40}]
+
+
+@app.task(budget="model")
+async def crashes(ctx: Context) -> None:
+    try:
+        await ctx.step("ask", asyncio.sleep, 0)
+    finally:
+        await ctx.usage.report(tokens=40)
+
+
+async def test_a_worker_that_a_test_has_killed_reports_nothing(ff) -> None:
+    await ff.client.budgets.set("model", {"tokens": 100})
+    ff.crash_at("ask")
+    await (await ff.submit(crashes)).result()
+    assert [each.used for each in await ff.client.budgets.usage("model")] == [{"tokens": 40}]
