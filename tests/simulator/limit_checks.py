@@ -201,7 +201,7 @@ def _counts_late(outcome: Outcome, history: History, note: Any) -> bool:
     until = note.t + LATE_WITHIN_S
     is_heard = not history.had(*UNHEARD, since=note.t - 10, until=until) and note.t > outcome.failover_at
     is_heard &= until < min(outcome.read_at, note.by.died_at or NEVER)
-    return note.is_late and note.kind in tasks.PAID and note.run in outcome.runs and is_heard
+    return note.kind in tasks.PAID and note.is_late and note.run in outcome.runs and is_heard
 
 
 def check_hard_limits(outcome: Outcome, history: History) -> None:

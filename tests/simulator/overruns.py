@@ -17,14 +17,15 @@ from tests.simulator.tasks import MAX_RUNNING, OPTIONS, PAID, Item
 KINDS = ("special", "special", "capped", "capped", "threaded", "timed", "isolated", *PAID)
 
 
-def draw(seed: str) -> list[Event]:
+def draw(seed: str, others: list[Event]) -> list[Event]:
     """Return callers with a deed. They are ended while a task below them is in a step that no cancel stops."""
     chance, events = random.Random(f"{seed}/overruns"), []
     kind = chance.choice(KINDS)
     at = chance.choice([0, SECONDS + 5]) * (
         kind not in PAID
     )  # by then workers have room, and the budget has none
-    for number in range(4 * (chance.random() < 0.2)):
+    has_faults = any(each["act"] == "fault" for each in others)  # they excuse most of the checks
+    for number in range(4 * (chance.random() < (0.12 if has_faults else 0.6))):
         run, plan = f"overrun{number}", [_slow_item(chance, kind)]
         for level, called in enumerate([kind, "simple"][: chance.choice([1, 1, 2])]):
             how = chance.choice(["call", "call", "map", "workflow", "submit"])
@@ -37,7 +38,15 @@ def draw(seed: str) -> list[Event]:
         stop = {"act": "operate", "run": run, "t": at + 1 + number + chance.choice([0, 0.002, 0.5])}
         stop["ops"] = [{"op": chance.choice([*["cancel"] * 4, "deadline", "fail"]), "x": 0}]
         events.append(stop | ({"below": chance.randrange(10**6)} if chance.random() < 0.3 else {}))
-    return events
+    return events + _late_spender() * (not has_faults and chance.random() < 0.5)
+
+
+def _late_spender() -> list[Event]:
+    """Return a run that is cancelled in a paid step. It gets its share of the budget before all others."""
+    plan = [{"do": "spend", "name": "spend", "tokens": 2, "seconds": 2}]
+    run = {"act": "submit", "id": "spender", "namespace": "default", "kind": "paid_threaded", "priority": 100}
+    cancel = {"act": "operate", "run": "spender", "on": "start", "nth": 1, "after": 1}
+    return [run | {"plan": plan}, cancel | {"ops": [{"op": "cancel", "x": 0}]}]
 
 
 def _slow_item(chance: random.Random, kind: str) -> Item:

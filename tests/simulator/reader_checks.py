@@ -58,6 +58,9 @@ def check_logs(outcome: Outcome, history: History) -> None:
     pauses = (*history.requested("execution.delay"), *history.requested("execution.wait_children"))
     # Neither is stored, so the next start is no replay.
     delayed = {command.execution_id for command in pauses}
+    renamed = {
+        note.run for note in history.notes["changes"] if note.how == "rename"
+    }  # a new step ends the replay
     at_failovers = {  # lost lines are not written again
         call.command.execution_id
         for call in history.called("attempt.write_log")
@@ -67,7 +70,7 @@ def check_logs(outcome: Outcome, history: History) -> None:
         last = run.attempts[-1].attempt_index if run.attempts else 0
         is_plain = history.counts[run_id, "note returns"] and run_id not in delayed
         is_plain = is_plain and (outcome.is_calm or not run.lost_epochs)
-        is_plain = is_plain and run_id not in at_failovers
+        is_plain = is_plain and run_id not in at_failovers | renamed
         is_own_end = run.state == "completed" and BY_OPERATOR not in str(run.result)
         if is_own_end and logged[run_id, last] and is_plain and outcome.has_whole_attempts(run_id):
             stored = [line.text for line in run.lines if line.attempt_index == last and line.level == "info"]

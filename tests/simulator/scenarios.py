@@ -11,7 +11,17 @@ import json
 import random
 from collections.abc import Iterable
 
-from tests.simulator import chats, meetings, overruns, pipelines, sagas, saving, second_tries, successes
+from tests.simulator import (
+    chats,
+    meetings,
+    overruns,
+    pipelines,
+    renamings,
+    sagas,
+    saving,
+    second_tries,
+    successes,
+)
 from tests.simulator.bounds import SMALL
 from tests.simulator.clients import ON_NAMESPACES, ON_RUNS
 from tests.simulator.cooperating import COOPERATING
@@ -136,7 +146,8 @@ def _draw(seed: str) -> list[Event]:
         *meetings.runs_for(events),
         *_without_keys(seed, events),
         *saving.draw(seed),
-        *overruns.draw(seed),
+        *renamings.draw(seed, events, items),
+        *overruns.draw(seed, events),
         *_at_scale(seed, kinds, items, operations_on_runs),
         *_stepwise(seed, kinds, items),
         *_redone(seed, kinds, items),

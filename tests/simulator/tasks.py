@@ -61,6 +61,8 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "special": {**_RETRIES, "requires": ["gpu"], "max_concurrency": 2},
 }
 PAID = ("paid", "paid_threaded")
+NEW_NAME = ".new"
+"""Version 2 adds it to a step that it renames without `formerly`."""
 RENAMED = {"moved": "moved-renamed"}
 
 
@@ -228,6 +230,8 @@ class Interpreter(Cooperating):
         return value
 
     async def do_step(self, item: Item) -> Any:
+        if "is_renamed" in item and self.version > 1:
+            item = item | {"name": item["name"] + NEW_NAME}
         ctx, name = self.ctx, item["name"]
         if "keyed" in item:
             own, former = (name, ()) if self.version == 1 else (f"{name}-renamed", name)
@@ -339,6 +343,8 @@ class Interpreter(Cooperating):
         match item["how"], self.version:
             case ("add", 1) | ("remove", 2):
                 await self.do(second)
+            case "rename", _:  # any value and any race may change
+                await self.do_series({"items": cut(item)})
             case "swap", 2:
                 await self.do_series({"items": [second, first]})
             case ("join", 2) | ("split", 1):

@@ -37,6 +37,8 @@ from flowfabric.worker.task_output import TaskLog
 OnChangedSteps = Literal["ask", "run"]
 Names = str | Sequence[str]
 VARIABLE: Final = "FLOWFABRIC_ON_CHANGED_STEPS"
+CANDIDATES_MAX: Final = 4
+"""New steps that a warning or the questions offer as the renaming of one step."""
 _QUESTION: Final = ": new or renamed"
 _FORMER: Final = ": formerly"
 _SUSPECT: Final = ": perhaps"
@@ -200,7 +202,7 @@ def _is_skipped(steps: Steps, kept: StoredJournal, name: str) -> bool:
     step, base = kept.steps.get(name), tried_name(name, kept.steps)
     if step is None or not _is_handlers(step) or steps.was_requested(base) or name in steps.decided:
         return False
-    is_optional = name in kept.after_failures or name_inside(name) in kept.steps
+    is_optional = name in kept.begun_after_failures or name_inside(name) in kept.steps
     # It was cancelled while it was being stored, so this start may cancel it before it begins.
     is_optional |= kept.steps.get(name_given_up(name, 1), step).number > step.number
     is_optional |= name.startswith("first of ") and name.endswith(": at once")  # no work was done for it
@@ -221,26 +223,51 @@ async def suspect_of(steps: Steps, name: str) -> str | None:
     if entry in stored:
         former = msgspec.json.decode(stored[entry].payload.data, type=str)
         return former if former in stored and not steps.was_requested(tried_name(former, stored)) else None
-    left = left_of(steps)
-    if not left or name in kept.repeated or await _asks_later(steps, kept):
+    left = left_of(steps) + _find_rejected(steps, kept)
+    if not left or name in kept.repeated or (missing := await _find_missing(steps, kept)) is None:
         return None
-    await steps.note(entry, left[0])
-    return left[0]
+    former = next((each for each in left if tried_name(each, stored) in missing), left[0])
+    await steps.note(entry, former)
+    return former
 
 
-async def _asks_later(steps: Steps, kept: StoredJournal) -> bool:
-    """Say whether the task would still ask for all that the run has done: then the new step is only one more."""
+def note_rejection(steps: Steps, kept: StoredJournal, former: str) -> None:
+    """Keep a step under suspicion: the rejected one may have been added just before its renaming."""
+    steps.rejected[former] = not _is_behind(steps, kept)
+
+
+def _find_rejected(steps: Steps, kept: StoredJournal) -> list[str]:
+    """Name the steps that get another question."""
+    if not steps.rejected or not _is_behind(steps, kept):
+        return []
+    notes = [each.payload.data for name, each in kept.steps.items() if name.endswith(_SUSPECT)]
+    names = (each for each in steps.rejected if not steps.was_requested(tried_name(each, kept.steps)))
+    return [each for each in names if notes.count(msgspec.json.encode(each)) < CANDIDATES_MAX]
+
+
+def _is_behind(steps: Steps, kept: StoredJournal) -> bool:
+    """Say whether the run had reached a step or wait that lies ahead. Each new step before that is new code."""
+    keys = (key for key, each in kept.waitpoints.items() if not (each.is_early or key in steps.inboxes))
+    own = (called_by(key) or key for key in keys if not (key.endswith(_QUESTION) or is_budget_question(key)))
+    return bool(left_of(steps)) or not all(map(steps.was_requested, own))
+
+
+async def _find_missing(steps: Steps, kept: StoredJournal) -> set[str] | None:
+    """Try the task out, and name the stored steps that it passes by. None: the new step is only one more."""
     # Imported here because it tries tasks out, and so needs what runs them.
     from flowfabric.worker.history import read_history  # noqa: PLC0415
     from flowfabric.worker.history_check import play  # noqa: PLC0415
 
     run: Any = steps.run
+    missing: set[str] = set()
     try:
         history = await read_history(run.reads, run.lease.execution_id, steps.now_ms())
     except FlowFabricError:  # this worker may not read it
-        return False
-    played = await asyncio.to_thread(play, history, run.task, repeated=kept.repeated)
-    return played.outcome == "goes_on"
+        return missing
+    played = await asyncio.to_thread(
+        play, history, run.task, repeated=kept.repeated, on_missing=missing.update
+    )
+    return None if played.outcome == "goes_on" else missing
 
 
 def question_about(name: str, former: str) -> tuple[str, str]:
@@ -294,21 +321,30 @@ def warn(run: Attempt, error: BaseException | None) -> None:
     if kept.repeated.intersection(steps.new) - steps.names:
         return  # the task may come to the rest when its undone work has ended
     for are_waits, begun in ((False, steps.new), (True, steps.new_waits)):
-        names = (tried_name(name, steps.names) for name in begun if not name.endswith(_QUESTION))
-        new = [name for name in names if name not in steps.decided and name not in kept.repeated]
-        new = [name for name in new if name_given_up(name, 1) not in kept.steps]
-        left = left_of(steps, are_waits=are_waits)
-        if new and left:
-            name, former = new[0], tried_name(left[0], kept.steps)
-            what, cure = "asked" if are_waits else "done", "keep its name"
-            if not (are_waits or name.startswith("first of ")):
-                cure = f'write ctx.step("{name}", ..., formerly="{former}"), or use on_changed_steps="ask"'
-            if kept.repeated and not steps.sequencer.is_single:
-                cure += ". If the code is unchanged, repeating undone work has changed a race or a time limit"
-            TaskLog(run).warning(
-                f"{name!r} is new, and nothing asks any more for {former!r}, which this run has {what}. If they are "
-                f"the same, it is {what} twice: {cure}"
-            )
+        if begun:
+            _warn_of_new(steps, kept, begun, are_waits=are_waits)
+
+
+def _warn_of_new(steps: Steps, kept: StoredJournal, begun: Sequence[str], *, are_waits: bool) -> None:
+    """Warn of new names beside a stored one that the task has passed by."""
+    names = dict.fromkeys(tried_name(name, steps.names) for name in begun if not name.endswith(_QUESTION))
+    new = [name for name in names if name not in steps.decided and name not in kept.repeated]
+    new = [name for name in new if name_given_up(name, 1) not in kept.steps]
+    rejected = [name for name, is_open in steps.rejected.items() if is_open and not are_waits]
+    if not new or not (left := left_of(steps, are_waits=are_waits) or rejected):
+        return
+    name, former = new[0], tried_name(left[0], kept.steps)
+    what, cure = "asked" if are_waits else "done", "keep its name"
+    if not (are_waits or name.startswith("first of ")):
+        cure = f'write ctx.step("{name}", ..., formerly="{former}"), or use on_changed_steps="ask"'
+    if new[1:]:
+        cure += f". Its new name may also be {' or '.join(map(repr, new[1:CANDIDATES_MAX]))}"
+    if kept.repeated and not steps.sequencer.is_single:
+        cure += ". If the code is unchanged, repeating undone work has changed a race or a time limit"
+    TaskLog(steps.run).warning(
+        f"{name!r} is new, and nothing asks any more for {former!r}, which this run has {what}. If they are "
+        f"the same, it is {what} twice: {cure}"
+    )
 
 
 def _warn_of_lost_race(steps: Steps, kept: StoredJournal) -> None:
