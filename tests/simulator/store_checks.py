@@ -173,8 +173,8 @@ async def check_sweep(cluster: Any, history: History) -> None:
         if gone := {*map(folder_of, re.findall(r'"run":"([^"]+)","digest"', found))} - folders - unsure:
             history.violate("a large value is removed too soon", gone, info.execution_id)
     # Without a run that is kept for long, the clock may still be behind the files.
-    is_too_soon = history.had("clock_jump") and all(
-        note.kind == "brief" for note in history.notes["submitted"]
+    is_too_soon = history.had("clock_jump") and (
+        "retention_ms" in cluster.setup or all(note.kind == "brief" for note in history.notes["submitted"])
     )
     # The carrier of a schedule that a failover has lost waits for its expiry.
     if history.had("failover") and now() < limits.FLOW_WRITTEN_WITHIN_MS / 1_000:

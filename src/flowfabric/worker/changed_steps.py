@@ -29,6 +29,7 @@ from flowfabric.worker.step_records import (
     check_is_text,
     is_budget_question,
     name_given_up,
+    name_left_open,
     tried_name,
 )
 from flowfabric.worker.steps import Steps, instantly
@@ -81,10 +82,17 @@ async def known_name(steps: Steps, name: str, formerly: Sequence[str] = ()) -> s
     """Return the name under which the run keeps a step or call: a former one if it was begun as that."""
     if steps.run.lease.lease_epoch == 1:
         return name
-    found = _name_in(steps, await steps.journal.read(), name, formerly)
+    kept = await steps.journal.read()
+    found = _name_in(steps, kept, name, formerly)
     if found != name and steps.undos is not None:
-        await instantly(steps.run, steps.undos.rename(name, found))
+        await instantly(steps.run, steps.undos.rename(name, tried_name(found, kept.steps)))
     return found
+
+
+async def known_first_try(steps: Steps, name: str, formerly: Sequence[str]) -> str:
+    """Do the same for a key or an undo function. An approved renaming names the try that has the result."""
+    found = await known_name(steps, name, formerly)
+    return name if found == name else tried_name(found, (await steps.journal.read()).steps)
 
 
 def known_step(steps: Steps, name: str, formerly: Sequence[str]) -> Awaitable[str]:
@@ -123,6 +131,8 @@ def _name_in(steps: Steps, kept: StoredJournal, name: str, formerly: Sequence[st
         is_begun = is_stored(steps, kept, former) or short_name(former) in kept.undos_by_name
         if is_begun and not is_undone and former not in steps.names:
             steps.renamed[name] = former
+            if chosen is not None:  # its other tries are not requested
+                steps.decided.add(tried_name(former, kept.steps))
             return former
     return name
 
@@ -194,13 +204,28 @@ def left_of(steps: Steps, *, are_waits: bool = False) -> list[str]:
         for name in steps.sequencer.passed_by
         if (name in kept.waitpoints) is are_waits and _is_skipped(steps, kept, name)
     }
-    return sorted(found.values(), key=lambda name: kept.steps[name].number)
+    calls = () if are_waits else (each for each in _find_open_calls(steps) if each not in steps.decided)
+    return [*sorted(found.values(), key=lambda name: kept.steps[name].number), *calls]
+
+
+def _find_open_calls(steps: Steps) -> list[str]:
+    """Name the calls that the run was waiting for, and that this start has not requested."""
+    index, waiting = steps.run.lease.attempt_index, steps.calls.by_key
+    names = steps.sequencer.open_calls
+    return [name for name in names if not steps.was_requested(name) and end_key(name, index) not in waiting]
+
+
+async def note_open_calls(steps: Steps) -> None:
+    """Store that these calls are passed by. Else each later start would suspect its new steps, too."""
+    if not steps.run.is_past and UNDOES_TAG not in steps.run.lease.tags:
+        for name in _find_open_calls(steps):
+            await steps.note(name_left_open(name), "")
 
 
 def _is_skipped(steps: Steps, kept: StoredJournal, name: str) -> bool:
     """Say whether this start has not requested a stored step or wait that unchanged code requests."""
     step, base = kept.steps.get(name), tried_name(name, kept.steps)
-    if step is None or not _is_handlers(step) or steps.was_requested(base) or name in steps.decided:
+    if step is None or not _is_handlers(step) or steps.was_requested(base) or base in steps.decided:
         return False
     is_optional = name in kept.begun_after_failures or name_inside(name) in kept.steps
     # It was cancelled while it was being stored, so this start may cancel it before it begins.
@@ -222,7 +247,8 @@ async def suspect_of(steps: Steps, name: str) -> str | None:
     stored, entry = kept.steps, _beside(name, _SUSPECT)
     if entry in stored:
         former = msgspec.json.decode(stored[entry].payload.data, type=str)
-        return former if former in stored and not steps.was_requested(tried_name(former, stored)) else None
+        is_left = is_stored(steps, kept, former) and not steps.was_requested(tried_name(former, stored))
+        return former if is_left else None
     left = left_of(steps) + _find_rejected(steps, kept)
     if not left or name in kept.repeated or (missing := await _find_missing(steps, kept)) is None:
         return None
@@ -249,7 +275,7 @@ def _is_behind(steps: Steps, kept: StoredJournal) -> bool:
     """Say whether the run had reached a step or wait that lies ahead. Each new step before that is new code."""
     keys = (key for key, each in kept.waitpoints.items() if not (each.is_early or key in steps.inboxes))
     own = (called_by(key) or key for key in keys if not (key.endswith(_QUESTION) or is_budget_question(key)))
-    return bool(left_of(steps)) or not all(map(steps.was_requested, own))
+    return bool(left_of(steps)) or not all(steps.was_requested(each) or each in steps.decided for each in own)
 
 
 async def _find_missing(steps: Steps, kept: StoredJournal) -> set[str] | None:
@@ -279,9 +305,13 @@ def question_about(name: str, former: str) -> tuple[str, str]:
     )
 
 
-def renaming(name: str, former: str) -> StepDone:
-    """Return the entry that records a step's former name."""
-    return StepDone(name=_beside(name, _FORMER), payload=Payload(msgspec.json.encode(former), NOTE))
+async def approve_renaming(steps: Steps, name: str, former: str) -> None:
+    """Have a new name stand for a former one from now on, also in `ctx.undo`: one payment has one refund."""
+    steps.rejected.pop(former, None)
+    steps.renamed[name] = former
+    await known_name(steps, name)  # first: after a crash here, the next start comes to the answer again
+    entry = StepDone(name=_beside(name, _FORMER), payload=Payload(msgspec.json.encode(former), NOTE))
+    await steps.sequencer.store(entry)
 
 
 def warn_if_called_before(steps: Steps, name: str) -> None:
@@ -335,7 +365,9 @@ def _warn_of_new(steps: Steps, kept: StoredJournal, begun: Sequence[str], *, are
         return
     name, former = new[0], tried_name(left[0], kept.steps)
     what, cure = "asked" if are_waits else "done", "keep its name"
-    if not (are_waits or name.startswith("first of ")):
+    if name in steps.calls.by_key.values():
+        cure += ', give its task formerly=, or use on_changed_steps="ask"'
+    elif not (are_waits or name.startswith("first of ")):
         cure = f'write ctx.step("{name}", ..., formerly="{former}"), or use on_changed_steps="ask"'
     if new[1:]:
         cure += f". Its new name may also be {' or '.join(map(repr, new[1:CANDIDATES_MAX]))}"

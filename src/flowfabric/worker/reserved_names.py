@@ -14,7 +14,9 @@ from flowfabric.worker.steps import Steps
 from flowfabric.worker.task_output import TaskLog
 
 _PREFIXES: Final = (DETOUR, EXPIRED, FORGOTTEN, INPUT, KEY, TO_UNDO, WRITTEN)
-_SUFFIXES: Final = frozenset({"came", "first arguments", "formerly", "given up", "inside", "perhaps"})
+_SUFFIXES: Final = frozenset(
+    {"came", "first arguments", "formerly", "given up", "inside", "left open", "perhaps"}
+)
 """Of the notes about a step, after its name and a colon."""
 
 

@@ -15,7 +15,7 @@ from flowfabric.contract.errors import Misuse
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.step import NOTE, StepDone, key_name
 from flowfabric.deadlines import drop_error, shield
-from flowfabric.worker.changed_steps import known_name
+from flowfabric.worker.changed_steps import known_first_try
 from flowfabric.worker.step_names import name_for_key
 from flowfabric.worker.steps import Steps
 
@@ -27,7 +27,7 @@ async def step_key(steps: Steps, name: str, formerly: Sequence[str]) -> str:
         raise Misuse(f"ctx.step_key takes the name of a step, not {name!r}")
     StepDone(name=name).check()
     formerly = [name_for_key(steps, each) for each in formerly]
-    name = await known_name(steps, name_for_key(steps, name), formerly)
+    name = await known_first_try(steps, name_for_key(steps, name), formerly)
     if name not in steps.keys:
         steps.keys[name] = asyncio.ensure_future(_find_or_store(steps, name, formerly))
         steps.keys[name].add_done_callback(drop_error)

@@ -110,6 +110,8 @@ class Sequencer:
         self._is_closed: bool = False
         self.passed_by: list[str] = []
         """Stored events that the handler had not requested when it requested something new, or undone."""
+        self.open_calls: list[str] = []
+        """The calls among them that have no entry yet."""
         self.unreached: list[str] = []
         """Stored events that the handler had not requested when it ended."""
         self.causes: list[tuple[BaseException | Timer, str]] = []
@@ -458,6 +460,10 @@ class Sequencer:
         if is_new or (missing and (kept := self._journal.kept) and kept.has_only_repeated):
             self.passed_by += [name for name in missing if isinstance(name, str)]
         if turn is NEW:
+            if self._has_arrivals and (kept := self._journal.kept):
+                calls = kept.find_open_calls(self._run.lease.attempt_index)
+                self.open_calls = [name for name in calls if not self._steps.was_requested(name)]
+                self.passed_by += self.open_calls
             self._has_arrivals = False
         elif released and released[0].number:
             self._overtaken |= dict.fromkeys(missing, released[0].name)
