@@ -77,7 +77,7 @@ def _may_be_a_reaction(history: History, renamed: Any) -> bool:
         for step in write.steps:
             if step.name.startswith(FAILED) and name.encode() in step.payload.data:
                 return True
-            # A later start knows only when the forgotten step began.
+            # A later start does not know when that event came.
             if step.name in forgotten and (
                 at < began + 0.5 or write.fence.lease_epoch < forgotten[step.name]
             ):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 
 import pytest
@@ -90,3 +91,36 @@ async def test_the_log_warns_once(ff, way: str) -> None:
     run = await renamed_run(ff, "run", way)
     (line,) = [each.text async for each in run.log(follow=False)]
     assert line.startswith("'charge' is new, and nothing asks any more for 'pay'")
+
+
+@app.task
+async def echo(ctx: Context, seconds: int) -> int:
+    await ctx.sleep("work", seconds + 20)
+    return seconds
+
+
+@app.task(on_changed_steps="ask")
+async def fans_out(ctx: Context, way: str) -> list[int]:
+    def one(item: int):
+        name = f"{code['name']}:{item}"
+        return (
+            ctx.step(name, asyncio.sleep, item / 10, item)
+            if way == "step"
+            else ctx.call(echo.using(name=name), item)
+        )
+
+    found = await asyncio.gather(*map(one, (11, 1, 2)))
+    await ctx.sleep("rest", 20)
+    return found
+
+
+@pytest.mark.parametrize("way", ["step", "call"])
+async def test_each_branch_is_offered_its_own_result(ff, way: str) -> None:
+    run = await ff.client.submit(fans_out, way)
+    await ff.advance(seconds=10)
+    code["name"] = "charge"
+    for item in (2, 11, 1):
+        await ff.advance(minutes=1)
+        await run.approve(f"charge:{item}: new or renamed")
+    await ff.advance(minutes=1)
+    assert await run.result() == [11, 1, 2]

@@ -15,7 +15,7 @@ from flowfabric.contract.attempt import AttemptReadLog
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.suspension import SuspensionList, WaitpointRead
-from flowfabric.worker import Worker, changed_steps
+from flowfabric.worker import Worker, change_questions
 from tests.worker.rig import Rig, until
 
 done: Counter[str] = Counter()
@@ -404,7 +404,7 @@ async def test_a_renaming_is_noticed_in_each_branch(rig: Rig, place: int, on_cha
     async with Worker(rig.stores, in_branches(renamed, on_changed_steps=on_changed_steps)):
         await rig.answer(run, "review", b"1")
         if on_changed_steps == "ask":
-            await until(lambda: has_waitpoint(rig, run, changed_steps.question_about("pay", "")[0]))
+            await until(lambda: has_waitpoint(rig, run, change_questions.question_about("pay", "")[0]))
             assert "pay" not in done
         else:
             await rig.result(run)
