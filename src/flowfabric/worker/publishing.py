@@ -61,7 +61,8 @@ class Publisher:
         some = islice(self._turns, min(COMPARED_AT_ONCE, len(self._own)))
         if not (self._unsure or await self._find_changed(some)):
             return
-        led = await self._find_led()
+        if (led := await self._find_led()) is None:
+            return
         changed = await self._find_changed(sorted(led))
         kinds = self._unsure = (self._unsure & led) | {*changed}
         # Schedules come first: afterwards the stored task no longer shows that they differ.
@@ -92,9 +93,12 @@ class Publisher:
                 found[kind] = stored
         return found
 
-    async def _find_led(self) -> set[Kind]:
+    async def _find_led(self) -> set[Kind] | None:
+        """Return the tasks whose latest worker this is. None: the registry has lost its heartbeats just now."""
         namespace, instance = self._registration.namespace, self._registration.worker_instance
         workers = [each for each in await all_workers(self._stores.worker.list, namespace) if each.alive]
+        if all(each.worker_instance != instance for each in workers):
+            return None
         alike = [each for each in workers if each.version == version_of(instance)]
         led = tasks_led_by(instance, alike, ())
         if led and len(alike) < len(workers):  # only now, because a list of versions reads runs too
