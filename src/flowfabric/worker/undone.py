@@ -92,7 +92,8 @@ async def read_undone(run: Attempt, undoings: Sequence[ExecutionInfo]) -> dict[s
         journal = await run.reads.step.list(StepList(execution_id=undoing.execution_id))
         journal = await run.held.persist(read_steps, journal)
         failed = failed_names(journal.steps)
-        for step in (each for each in journal.steps if each.outcome == "done"):
+        # Its notes, as of a failed attempt, may have the names of the run's own.
+        for step in (each for each in journal.steps if each.outcome == "done" and not each.is_note):
             name, found = tried_name(step.name, failed), _decode_undo(step, undoing.execution_id)
             before = undone.get(name)
             if before is not None and found.at_ms <= before.at_ms:  # by which calls are told apart
