@@ -58,9 +58,8 @@ def check_logs(outcome: Outcome, history: History) -> None:
     pauses = (*history.requested("execution.delay"), *history.requested("execution.wait_children"))
     # Neither is stored, so the next start is no replay.
     delayed = {command.execution_id for command in pauses}
-    renamed = {
-        note.run for note in history.notes["changes"] if note.how == "rename"
-    }  # a new step ends the replay
+    # A new step ends the replay, too.
+    renamed = {note.run for note in history.notes["changes"] if note.how == "rename"}
     at_failovers = {  # lost lines are not written again
         call.command.execution_id
         for call in history.called("attempt.write_log")
