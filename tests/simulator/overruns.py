@@ -21,9 +21,8 @@ def draw(seed: str, others: list[Event]) -> list[Event]:
     """Return callers with a deed. They are ended while a task below them is in a step that no cancel stops."""
     chance, events = random.Random(f"{seed}/overruns"), []
     kind = chance.choice(KINDS)
-    at = chance.choice([0, SECONDS + 5]) * (
-        kind not in PAID
-    )  # by then workers have room, and the budget has none
+    # Later the workers have room, and the budget has none.
+    at = chance.choice([0, SECONDS + 5]) * (kind not in PAID)
     has_faults = any(each["act"] == "fault" for each in others)  # they excuse most of the checks
     for number in range(4 * (chance.random() < (0.12 if has_faults else 0.6))):
         run, plan = f"overrun{number}", [_slow_item(chance, kind)]

@@ -452,7 +452,7 @@ def _stragglers(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
     if any(each.get("fault") == "echoes" for each in events):  # the copy of a step meets a new beginning
         plan = [{"do": "step", "name": "step", "seconds": 0}, {"do": "anew", "name": "anew", "repeats": 1}]
         run = {"act": "submit", "namespace": "default", "kind": "simple", "plan": plan}
-        events += [run | {"id": f"n{number}", "t": number / 4} for number in range(24)]
+        events += [run | {"id": f"n{number}", "t": number * 2} for number in range(24)]
     return events
 
 

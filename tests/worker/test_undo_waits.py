@@ -12,7 +12,9 @@ from structlog.testing import capture_logs
 
 from flowfabric import App, Client, Context, SyncContext
 from flowfabric.contract import limits
+from flowfabric.contract.flow import FlowCancel
 from flowfabric.contract.ids import ExecutionId
+from flowfabric.contract.relations import CancellationPolicy
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.worker import WorkerList
 from flowfabric.worker import Worker, former_holders, unfinished
@@ -159,3 +161,31 @@ def test_not_a_task_that_outlives_its_submitter(ff) -> None:
     ff.submit(fails_later)
     ff.advance(seconds=2)
     assert happened == ["refunded"]
+
+
+@app.task
+async def registers_late(ctx: Context) -> None:
+    await ctx.step("book", asyncio.sleep, 10)
+    await ctx.undo("book", refund)
+
+
+@app.task
+async def passes_on(ctx: Context) -> None:
+    await ctx.call(registers_late)
+
+
+async def test_a_task_that_registers_after_its_callers_undoing(ff) -> None:
+    """Its workflow lets it finish, and an operator cancels the undoing that waits for it. No other one stays due."""
+    flow = await ff.client.submit(app.workflow("orders").add(order, task="passes_on"))
+    await ff.advance(seconds=1)
+    await ff.backend.flow.cancel(
+        FlowCancel(flow_id=flow.id, cancellation_policy=CancellationPolicy.CANCEL_PENDING)
+    )
+    await ff.advance(seconds=1)
+    (run,) = (await Rig(ff.backend).members(flow.id)).values()
+    undoing = (await ff.client.run(run).describe()).undoing.execution_id
+    assert happened == []
+    await ff.client.run(undoing).cancel()
+    await ff.advance(minutes=1)
+    assert happened == ["refunded"]
+    assert (await ff.client.run(run).describe()).undoing.execution_id == undoing
