@@ -15,7 +15,9 @@ from flowfabric.client import resend, transport
 from flowfabric.client.errors import ResultTimeout, SubmitManyFailed
 from flowfabric.client.facade import Client
 from flowfabric.client.http import HttpStores
+from flowfabric.contract.budget import BudgetReportUsage
 from flowfabric.contract.errors import (
+    BudgetNotFound,
     LaneNotAccepting,
     OutcomeUnknown,
     Refused,
@@ -44,6 +46,7 @@ from flowfabric.contract.operations import OPERATIONS, Repeatable
 from flowfabric.contract.payloads import Fence
 from flowfabric.contract.signal import SignalDeliver
 from flowfabric.contract.states import LaneState
+from flowfabric.contract.transient import may_have_happened
 from tests.client.conftest import Served
 from tests.client.cutting import Cut, CuttingProxy, cutting, hurry
 from tests.client.working import claim_one, complete, write
@@ -309,6 +312,20 @@ async def test_an_unknown_outcome_is_not_forgotten(proxy: CuttingProxy, connect:
     proxy.cut("POST /v1/executions", Cut.BUSY, times=1_000)
     with pytest.raises(OutcomeUnknown):
         await stores.execution.create(CREATE)
+
+
+@pytest.mark.parametrize("cut", [Cut.REPLY, Cut.BUSY])
+async def test_a_refusal_after_a_lost_reply_is_marked(
+    proxy: CuttingProxy, connect: Connect, cut: Cut
+) -> None:
+    stores = connect()
+    await stores.capabilities()
+    proxy.cut("POST /v1/budgets/missing/usage", cut)
+    with pytest.raises(BudgetNotFound) as refused:
+        await stores.budget.report_usage(
+            BudgetReportUsage(budget_id="missing", usage={"tokens": 1}, report_id="r")
+        )
+    assert may_have_happened(refused.value) is (cut is Cut.REPLY)
 
 
 @pytest.mark.parametrize("command", [CREATE, ExecutionCreateMany(executions=(CREATE, CREATE))])

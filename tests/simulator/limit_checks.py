@@ -8,9 +8,8 @@ from typing import Any
 
 from flowfabric.backends.composed.limits.implied import FRESH_FOR_S
 from flowfabric.contract.lease import BY_LIMIT
-from flowfabric.worker.usage import LATE_WITHIN_S
+from flowfabric.worker.usage_report import LATE_WITHIN_S
 from tests.simulator import scripted, tasks
-from tests.simulator.attempt_checks import UNHEARD
 from tests.simulator.cluster import CONCURRENCY
 from tests.simulator.history import History
 from tests.simulator.lateness import DELAYING_FAULTS
@@ -174,7 +173,7 @@ def check_budgets(outcome: Outcome, history: History) -> None:
             note for note in reports("spent") if _is_paid(outcome, note) and note.began > outcome.failover_at
         ]
         least = sum(note.tokens for note in spent)
-        least += sum(note.tokens for note in reports("spending") if _counts_late(outcome, history, note))
+        least += sum(note.tokens for note in reports("spent_late") if _counts_late(outcome, history, note))
         most = sum(note.tokens for note in reports("spending") if _may_be_paid(outcome, history, note.run))
         if not least <= budget.used.get("tokens", 0) <= most:
             history.violate("a budget counts wrongly", (least, budget.used, most))
@@ -197,11 +196,11 @@ def check_budgets(outcome: Outcome, history: History) -> None:
 
 
 def _counts_late(outcome: Outcome, history: History, note: Any) -> bool:
-    """Whether a report came after a cancel, and no fault was in its way. It raises the cancel once it has counted."""
-    until = note.t + LATE_WITHIN_S
-    is_heard = not history.had(*UNHEARD, since=note.t - 10, until=until) and note.t > outcome.failover_at
-    is_heard &= until < min(outcome.read_at, note.by.died_at or NEVER)
-    return note.kind in tasks.PAID and note.is_late and note.run in outcome.runs and is_heard
+    """Whether a report that has raised a cancel must count. Else its worker has died, or logged it as unconfirmed."""
+    is_logged = any("usage_unconfirmed" in line and note.run in line for line in history.warnings)
+    is_finished = note.t + LATE_WITHIN_S < outcome.read_at and not note.by.is_dead
+    is_kept = note.kind in tasks.PAID and note.run in outcome.runs and note.began > outcome.failover_at
+    return is_kept and is_finished and not is_logged
 
 
 def check_hard_limits(outcome: Outcome, history: History) -> None:

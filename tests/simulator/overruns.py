@@ -37,14 +37,17 @@ def draw(seed: str, others: list[Event]) -> list[Event]:
         stop = {"act": "operate", "run": run, "t": at + 1 + number + chance.choice([0, 0.002, 0.5])}
         stop["ops"] = [{"op": chance.choice([*["cancel"] * 4, "deadline", "fail"]), "x": 0}]
         events.append(stop | ({"below": chance.randrange(10**6)} if chance.random() < 0.3 else {}))
-    return events + _late_spender() * (not has_faults and chance.random() < 0.5)
+    return events + _late_spender(chance) * (chance.random() < (0.15 if has_faults else 0.5))
 
 
-def _late_spender() -> list[Event]:
+def _late_spender(chance: random.Random) -> list[Event]:
     """Return a run that is cancelled in a paid step. It gets its share of the budget before all others."""
     plan = [{"do": "spend", "name": "spend", "tokens": 2, "seconds": 2}]
     run = {"act": "submit", "id": "spender", "namespace": "default", "kind": "paid_threaded", "priority": 100}
-    cancel = {"act": "operate", "run": "spender", "on": "start", "nth": 1, "after": 1}
+    cancel = {"act": "operate", "run": "spender", "on": "start", "nth": 1}
+    cancel["after"] = chance.choice(
+        [1, 2 + chance.randrange(-4, 12) / 1_000]
+    )  # in the step, or at its report
     return [run | {"plan": plan}, cancel | {"ops": [{"op": "cancel", "x": 0}]}]
 
 

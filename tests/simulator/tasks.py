@@ -506,12 +506,15 @@ class Interpreter(Cooperating):
 
         async def buy() -> str:
             await pause(item["seconds"])
-            self.note("spending", tokens=tokens, is_late=ctx.is_cancelled)
+            self.note("spending", tokens=tokens)
             began = now()
             try:
                 await _result((ctx.report_usage if self.is_plain else ctx.usage.report)(tokens=tokens))
             except Paused:
                 History.current.violate("a pause cuts off a paid step", item, ctx.execution_id)
+                raise
+            except asyncio.CancelledError:
+                self.note("spent_late", tokens=tokens, began=began)
                 raise
             self.note("spent", tokens=tokens, began=began, name=item["name"])
             return item["name"]

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from contextlib import suppress
 
 import pytest
 from structlog.testing import capture_logs
 
-from flowfabric import App, Client, Context, SyncContext, current_context
-from flowfabric.contract.errors import Unavailable
+from flowfabric import App, Client, Context, StepFailed, SyncContext, current_context
+from flowfabric.contract.errors import OutcomeUnknown, Unavailable
+from flowfabric.contract.lease import LeaseRevoke
 from flowfabric.worker import Worker
 from tests.worker.rig import Rig, until
 
@@ -92,6 +94,50 @@ async def test_the_log_has_usage_that_an_outage_loses(ff, monkeypatch) -> None:
         await ff.client.submit(streams)
         await ff.advance(seconds=8)
     assert [each["usage"] for each in lines if each["event"] == "usage_unconfirmed"] == [{"tokens": 40}]
+
+
+@app.task(budget="model")
+async def pays(ctx: Context, timeout: float | None = None) -> None:
+    async def pay() -> None:
+        await ctx.usage.report(tokens=40)
+
+    with suppress(StepFailed):
+        await ctx.using(timeout=timeout).step("pay", pay)
+
+
+@pytest.mark.parametrize("first", ["refused", "away", "unanswered", "lost"])
+@pytest.mark.parametrize("end", ["cancel", "revoke", "step timeout"])
+async def test_a_report_under_way(ff, monkeypatch, end: str, first: str) -> None:
+    """It counts once, or the log names it. `first` is the fate of its sendings until that end."""
+    spend, until_s = ff.backend.budget.spend, []
+
+    async def meets_the_end(command):
+        time_s = asyncio.get_running_loop().time()
+        if not until_s:
+            until_s.append(time_s + 2)
+            if first == "unanswered":
+                await spend(command)
+            if end != "step timeout":
+                await (run.cancel() if end == "cancel" else revoke(command))
+        if first != "refused" and time_s < until_s[0] - 1:
+            raise Unavailable if first == "away" else OutcomeUnknown
+        return await spend(command)
+
+    async def revoke(command) -> None:
+        await ff.backend.lease.revoke(LeaseRevoke(execution_id=command.execution_id))
+        await run.cancel()
+
+    await ff.client.budgets.set("model", {"tokens": 100})
+    monkeypatch.setattr(ff.backend.budget, "spend", meets_the_end)
+    with capture_logs() as lines:
+        run = await ff.client.submit(pays, timeout=0.5 if end == "step timeout" else None)
+        await ff.advance(seconds=8)
+    is_unknown = first in ("unanswered", "lost") and end != "step timeout"
+    used = (await ff.client.budgets.describe("model")).used.get("tokens", 0)
+    assert used == (0 if is_unknown and first == "lost" else 40)
+    assert [each["usage"] for each in lines if each["event"] == "usage_unconfirmed"] == [
+        {"tokens": 40}
+    ] * is_unknown
 
 
 @app.task(budget="model")

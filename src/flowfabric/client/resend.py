@@ -34,7 +34,7 @@ from flowfabric.contract.lease import LeaseClaim, LeaseClaimGranted
 from flowfabric.contract.operations import Operation, Repeatable
 from flowfabric.contract.schedule import ScheduleTrigger
 from flowfabric.contract.signal import SignalDecide, SignalDeliver, SignalSend
-from flowfabric.contract.transient import TRANSIENT, is_rejection
+from flowfabric.contract.transient import AFTER_UNKNOWN, TRANSIENT, is_rejection
 
 BACKOFF_FIRST_S: Final = 0.05
 BACKOFF_MAX_S: Final = 2.0
@@ -147,9 +147,11 @@ async def answer_to(sending: Awaitable[Reply], unknown: FlowFabricError | None) 
     try:
         reply = await sending
     except FlowFabricError as error:
-        if unknown is None or not (isinstance(error, LaneNotAccepting) or is_rejection(error)):
-            raise
-        raise unknown from error
+        if unknown is not None:
+            if isinstance(error, LaneNotAccepting) or is_rejection(error):
+                raise unknown from error
+            error.details[AFTER_UNKNOWN] = True
+        raise
     if unknown is not None and isinstance(reply, ExecutionsCreated):
         codes = (item.code for item in reply.results if isinstance(item, ItemRefused))
         if LaneNotAccepting.code in codes:

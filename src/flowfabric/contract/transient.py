@@ -25,6 +25,8 @@ from flowfabric.contract.errors import (
 TRANSIENT: Final = (Unavailable, ResourceExhausted, RequestTimeout)
 FOREIGN_STATUS: Final = "http_status"
 """The detail that marks the error for an answer of something else than FlowFabric, such as a proxy."""
+AFTER_UNKNOWN: Final = "after_unknown_outcome"
+"""The detail that marks the refusal of a repetition. An earlier sending may have been carried out."""
 
 
 def is_lockout(error: FlowFabricError) -> bool:
@@ -45,6 +47,12 @@ def is_rejection(error: FlowFabricError) -> bool:
 def is_unanswered(error: FlowFabricError) -> bool:
     """Say whether an error says nothing about the operation itself."""
     return isinstance(error, TRANSIENT) or is_rejection(error)
+
+
+def may_have_happened(error: FlowFabricError) -> bool:
+    """Say whether a call may have been carried out in spite of its error."""
+    is_clean = isinstance(error, Refused | Unavailable) and not isinstance(error, OutcomeUnknown)
+    return not is_clean or FOREIGN_STATUS in error.details or AFTER_UNKNOWN in error.details
 
 
 @contextmanager
