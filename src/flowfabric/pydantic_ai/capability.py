@@ -32,7 +32,7 @@ from flowfabric.contract import limits
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE
 from flowfabric.payloads.settings import frame_bytes_max
-from flowfabric.pydantic_ai.requests import spend
+from flowfabric.pydantic_ai.costs import cost_of, note_broken_off, spend, spending_on_failure
 from flowfabric.pydantic_ai.units import Schemas, Units, events, handler_here
 from flowfabric.worker.answers import SignalTimeout, Signers, encode_about
 from flowfabric.worker.context import Context, SyncContext, current_context
@@ -179,12 +179,20 @@ class FlowFabricDurability(BaseDurabilityCapability[AgentDepsT]):
         request_context: ModelRequestContext,
         handler: WrapModelRequestHandler,
     ) -> ModelResponse:
-        """Count what agents use that run inside of a tool; else the step of a request reports it."""
-        response = await super().wrap_model_request(ctx, request_context=request_context, handler=handler)
+        """Count the usage of an agent that runs inside of a step. Else the step of each request reports it."""
         here = current_context()
-        if here is not None and here.is_in_step:
-            await spend(response.usage)
+        if here is None or not here.is_in_step:
+            return await super().wrap_model_request(ctx, request_context=request_context, handler=handler)
+        async with spending_on_failure():
+            response = await super().wrap_model_request(ctx, request_context=request_context, handler=handler)
+        await spend(cost_of(response, request_context.messages))
         return response
+
+    async def _withdraw_unreturned_response(self, params: Any, response: ModelResponse | None) -> None:
+        """Count the tokens of a broken stream. This hook is private there: without it, they are not counted."""
+        if response is not None:
+            note_broken_off(response)
+        await super()._withdraw_unreturned_response(params, response)
 
     # Waits ---------------------------------------------------------------------------------------------------------
 

@@ -7,20 +7,17 @@ from typing import Any, Final, cast
 
 import msgspec
 from pydantic_ai.messages import ModelMessage, ModelRequest, SystemPromptPart, UserPromptPart
-from pydantic_ai.usage import RequestUsage
 
-from flowfabric.worker.context import Context, SyncContext, current_context
+from flowfabric.pydantic_ai.costs import Cost
 
-MICRO: int = 1_000_000
 SHOWN_MAX: Final = 32_000
 """Characters of a prompt, an answer or a tool's arguments that are copied for people: copies must not fill a step."""
 
 
-def encode_request(recorded: Any, messages: Sequence[ModelMessage]) -> dict[str, Any]:
+def encode_request(recorded: Any, messages: Sequence[ModelMessage], cost: Cost) -> dict[str, Any]:
     """Return what a step keeps of a request: fields in which the dashboard finds prompts, answers, tokens and cost."""
     response = response_in(recorded)
     parts = cast("list[dict[str, Any]]", response.get("parts", []))
-    usage = cast("dict[str, Any]", response.get("usage", {}))
     return {
         "model": response.get("model_name") or "",
         "messages": _prompts(messages),
@@ -30,8 +27,8 @@ def encode_request(recorded: Any, messages: Sequence[ModelMessage]) -> dict[str,
             for part in parts
             if part["part_kind"] == "tool-call"
         ],
-        "usage": {name: usage.get(name, 0) for name in ("input_tokens", "output_tokens")},
-        "cost_usd": float(usage.get("cost") or 0),
+        "usage": {"input_tokens": cost.input_tokens, "output_tokens": cost.output_tokens},
+        "cost_usd": float(cost.dollars),
         "recorded": recorded,
     }
 
@@ -72,22 +69,3 @@ def _excerpt(text: str) -> str:
     if (more := len(text) - SHOWN_MAX) > 0:
         text = f"{text[: SHOWN_MAX // 2]}\n[{more:,} characters are left out]\n{text[-SHOWN_MAX // 2 :]}"
     return text.encode(errors="replace").decode()
-
-
-async def spend(usage: RequestUsage) -> None:
-    """Report what a request took to the budgets of the run, which count what they have limits for."""
-    amounts = {
-        "calls": 1,
-        "tokens": usage.input_tokens + usage.output_tokens,
-        "input_tokens": usage.input_tokens,
-        "output_tokens": usage.output_tokens,
-        "micro_dollars": round((usage.cost or 0) * MICRO),
-    }
-    used = {name: amount for name, amount in amounts.items() if amount > 0}
-    match current_context():
-        case Context() as ctx:
-            await ctx.usage.report(**used)
-        case SyncContext() as ctx:
-            ctx.report_usage(**used)
-        case None:
-            pass

@@ -24,6 +24,7 @@ from pydantic_ai.durable_exec import (
     DurableOperationId,
     EventStreamHandlerId,
     JournalCallableOperationBackend,
+    ModelCompactMessagesId,
     ModelRequestId,
     ResultCodec,
     RoleBasedOperationConfig,
@@ -32,11 +33,11 @@ from pydantic_ai.durable_exec import (
 from pydantic_ai.exceptions import ModelAPIError, ModelHTTPError
 from pydantic_ai.messages import AgentStreamEvent, ModelMessage
 from pydantic_ai.tools import RunContext
-from pydantic_ai.usage import RequestUsage
 
 from flowfabric.contract import limits
 from flowfabric.contract.step import short_name
-from flowfabric.pydantic_ai.requests import encode_request, response_in, spend
+from flowfabric.pydantic_ai.costs import cost_of_recorded, spend, spending_on_failure
+from flowfabric.pydantic_ai.requests import encode_request, response_in
 from flowfabric.worker.context import Context, current_context
 from flowfabric.worker.replay.by_input import next_name
 from flowfabric.worker.step_records import StepFailed
@@ -47,7 +48,6 @@ ResultT = TypeVar("ResultT")
 
 _ANY: Final[TypeAdapter[Any]] = TypeAdapter(Any)
 _TIMES: Final = re.compile(rb'"(?:request_)?timestamp":"[^"]*"')
-_USAGE: Final = TypeAdapter(RequestUsage)
 _HTTP_FIELDS: Final = frozenset(inspect.signature(ModelHTTPError.for_category).parameters)
 
 
@@ -129,11 +129,13 @@ class Units(JournalCallableOperationBackend[None]):
         is_request = isinstance(operation_id, ModelRequestId)
 
         async def unit() -> Any:
-            recorded = await body()
-            if not is_request:
-                return recorded
-            await spend(_USAGE.validate_python(response_in(recorded)["usage"]))
-            return encode_request(recorded, cast("list[ModelMessage]", cache_key[1]))
+            if not (is_request or isinstance(operation_id, ModelCompactMessagesId)):
+                return await body()
+            async with spending_on_failure():
+                recorded = await body()
+            messages = cast("list[ModelMessage]", cache_key[1]) if is_request else []
+            await spend(cost := cost_of_recorded(response_in(recorded), messages))
+            return encode_request(recorded, messages, cost) if is_request else recorded
 
         try:
             found = await ctx.step(next_name(_fit(self._name_of(ctx, operation_id, name, cache_key))), unit)
