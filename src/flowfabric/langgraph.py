@@ -8,6 +8,7 @@ only types are made again that hold data and are imported here.
 from __future__ import annotations
 
 import base64
+import copy
 import functools
 import inspect
 import sys
@@ -24,7 +25,7 @@ from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.config import get_config
 from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
 from langgraph.types import Command, Send
-from pydantic import BaseModel
+from pydantic import BaseModel, RootModel
 from pydantic_core import to_jsonable_python
 
 from flowfabric.contract.errors import Misuse
@@ -199,14 +200,9 @@ def _encode_result(value: Any, inputs: list[str | None]) -> Any:
         return value
     serializer = _serializer(frozenset(name for name in types if _type_named(*name) is not None))
     try:
-        how, data = serializer.dumps_typed(value)
-    except TypeError as error:
-        raise _encode_error(str(error)) from error
-    again = {type(each) for each in _inside(serializer.loads_typed((how, data)))}
-    if lost := next(
-        (type(each) for each in objects if not isinstance(each, PLAIN) and type(each) not in again), None
-    ):
-        raise _encode_error(f"define {lost.__qualname__} in a module, as a dataclass or pydantic model")
+        how, data = _serialize(serializer, _with_inner_types(value), objects)
+    except Exception:  # a model may write by itself what cannot be kept as it is
+        how, data = _serialize(serializer, value, objects)
     earlier = set(inputs) - {None}
     answers = [each for each in objects if isinstance(each, AIMessage) and each.id not in earlier]
     usages = [each.usage_metadata for each in answers if each.usage_metadata is not None]
@@ -224,6 +220,54 @@ def _encode_result(value: Any, inputs: list[str | None]) -> Any:
         else {},
         tool_calls=[call["name"] for each in answers for call in each.tool_calls],
     )
+
+
+def _serialize(serializer: JsonPlusSerializer, value: Any, objects: Iterable[object]) -> tuple[str, bytes]:
+    """Serialize a value if the types of these objects come back from it."""
+    try:
+        serialized = serializer.dumps_typed(value)
+    except TypeError as error:
+        raise _encode_error(str(error)) from error
+    again = {type(each) for each in _inside(serializer.loads_typed(serialized))}
+    if lost := next(
+        (type(each) for each in objects if not isinstance(each, PLAIN) and type(each) not in again), None
+    ):
+        raise _encode_error(f"define {lost.__qualname__} in a module, as a dataclass or pydantic model")
+    return serialized
+
+
+def _with_inner_types(value: Any) -> Any:
+    """Return a copy for the serializer, which would make dicts of the objects in a model, such as a tool's artifact."""
+    kind = type(cast("object", value))
+    if issubclass(kind, BaseModel):
+        return value if issubclass(kind, RootModel) else _stand_in_for(value)
+    if issubclass(kind, dict):
+        return {key: _with_inner_types(each) for key, each in value.items()}
+    if kind in (list, tuple):
+        return [_with_inner_types(each) for each in value]
+    if isinstance(value, Send):
+        names = ["arg"]
+    elif is_dataclass(kind):
+        names = [field.name for field in fields(value)]
+    else:
+        return value
+    copied = copy.copy(value)
+    for name in names:
+        object.__setattr__(copied, name, _with_inner_types(getattr(value, name)))
+    return copied
+
+
+def _stand_in_for(model: BaseModel) -> object:
+    """Return what the serializer writes as this model, with the arguments that make it again."""
+    kind, arguments = type(model), model.model_dump()
+    for name, field in kind.model_fields.items():
+        if name not in arguments:
+            continue
+        if any(isinstance(each, BaseModel) or is_dataclass(each) for each in _inside(getattr(model, name))):
+            arguments[name] = _with_inner_types(getattr(model, name))
+        if isinstance(field.validation_alias, str) and kind.model_config.get("validate_by_alias", True):
+            arguments[field.validation_alias] = arguments.pop(name)
+    return type(kind.__name__, (), {"__module__": kind.__module__, "model_dump": arguments.copy})()
 
 
 def _decode_result(name: str, value: Any, inputs: list[str | None]) -> Any:
