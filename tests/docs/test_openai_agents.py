@@ -5,19 +5,35 @@ from __future__ import annotations
 import json
 from collections import Counter
 from typing import Any
+from unittest.mock import Mock
 
 import httpx2
 import pytest
-from agents import ModelResponse, OpenAIResponsesModel, Usage, set_tracing_disabled
+from agents import (
+    Agent,
+    ModelResponse,
+    ModelRetrySettings,
+    ModelSettings,
+    OpenAIResponsesModel,
+    RunConfig,
+    Runner,
+    Usage,
+    retry_policies,
+    set_tracing_disabled,
+)
 from agents.models.interface import Model
 from openai import AsyncOpenAI
 from openai.types.responses import ResponseFunctionToolCall, ResponseOutputMessage, ResponseOutputText
 
-from flowfabric import App
+from flowfabric import App, Context
 from tests.docs.pages import ROOT, blocks_of
 
 PAGE = ROOT / "docs" / "integrations" / "openai-agents.md"
 asked: Counter[str] = Counter()
+RETRY = ModelRetrySettings(max_retries=1, policy=retry_policies.provider_suggested())
+PATIENT = Agent("patient", model_settings=ModelSettings(retry=RETRY))
+TEXT = {"type": "output_text", "text": "sun", "annotations": []}
+LAST = [{"id": "m", "type": "message", "role": "assistant", "status": "completed", "content": [TEXT]}]
 
 
 class Script(Model):
@@ -51,7 +67,16 @@ def page() -> dict[str, Any]:
     (block,) = (block for block in blocks_of(PAGE) if block.language == "python")
     names: dict[str, Any] = {"__name__": "page"}
     exec(compile(block.text, str(PAGE), "exec"), names)
-    return names
+
+    @names["app"].task
+    async def answers(ctx: Context) -> str:
+        result = await Runner.run(
+            PATIENT, "hello", run_config=RunConfig(model_provider=names["DurableModels"]())
+        )
+        await ctx.sleep("start again", 1)
+        return result.final_output
+
+    return names | {"answers": answers}
 
 
 @pytest.fixture
@@ -78,16 +103,46 @@ async def test_the_items_of_an_answer_are_sent_back_as_they_came(page, ff, monke
         {"id": "r", "type": "reasoning", "summary": []},
         {"type": "function_call", "call_id": "c", "name": "weather", "arguments": '{"city": "Rome"}'},
     ]
-    text = {"type": "output_text", "text": "sun", "annotations": []}
-    last = [{"id": "m", "type": "message", "role": "assistant", "status": "completed", "content": [text]}]
     inputs = []
 
     def serve(request):
         inputs.append(json.loads(request.content)["input"])
-        return httpx2.Response(200, json={"id": "1", "output": last if inputs[1:] else items})
+        return httpx2.Response(200, json={"id": "1", "output": LAST if inputs[1:] else items})
 
     http = httpx2.AsyncClient(transport=httpx2.MockTransport(serve))
     async with AsyncOpenAI(api_key="none", http_client=http) as client:
         monkeypatch.setattr(page["MultiProvider"], "get_model", lambda *_: OpenAIResponsesModel("m", client))
         assert await (await ff.submit(page["report"], prompt="weather?")).result() == "sun"
     assert inputs[1][1:-1] == items
+
+
+async def test_a_request_is_the_same_as_outside_of_a_task(page, ff, monkeypatch) -> None:
+    """With the model's default settings and a key for the prompt cache. Its step names the model."""
+    bodies = []
+
+    def serve(request):
+        bodies.append(json.loads(request.content))
+        return httpx2.Response(200, json={"id": "1", "output": LAST})
+
+    http = httpx2.AsyncClient(transport=httpx2.MockTransport(serve))
+    async with AsyncOpenAI(api_key="none", http_client=http) as client:
+        monkeypatch.setattr(
+            page["MultiProvider"], "get_model", lambda *_: OpenAIResponsesModel("gpt-5", client)
+        )
+        monkeypatch.setattr(page["reporter"], "model", "openai/gpt-5")
+        await Runner.run(page["reporter"], "weather?")
+        run = await ff.submit(page["report"], prompt="weather?")
+        await run.result()
+    outside, inside = bodies
+    assert inside.keys() == outside.keys() >= {"reasoning", "prompt_cache_key"}
+    assert [step.value["model"] for step in await run.steps()] == ["gpt-5"]
+
+
+@pytest.mark.parametrize("failure", [httpx2.Response(429, json={}), httpx2.ReadTimeout("late")])
+async def test_the_sdk_retries_alike_after_a_wait(page, ff, monkeypatch, failure) -> None:
+    serve = Mock(side_effect=[failure, httpx2.Response(200, json={"id": "1", "output": LAST})])
+    http = httpx2.AsyncClient(transport=httpx2.MockTransport(serve))
+    async with AsyncOpenAI(api_key="none", http_client=http, max_retries=0) as client:
+        monkeypatch.setattr(page["MultiProvider"], "get_model", lambda *_: OpenAIResponsesModel("m", client))
+        assert await (await ff.submit(page["answers"])).result() == "sun"
+    assert serve.call_count == 2
