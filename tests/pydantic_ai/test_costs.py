@@ -109,6 +109,7 @@ async def use(ff, agent: str, answers: str, *, is_in_step: bool = False):
     await ff.client.budgets.set("model", dict.fromkeys(ONE, 10**6))
     run = await ff.submit(ask, agent=agent, is_in_step=is_in_step)
     await ff.advance(minutes=2)
+    await run.result()
     assert not ends
     return run, {name: n for name, n in (await ff.client.budgets.describe("model")).used.items() if n}
 
