@@ -8,16 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import inspect
 import re
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import cache
-from typing import Any, Final, NoReturn, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 from pydantic import TypeAdapter
-from pydantic_ai import exceptions
 from pydantic_ai.durable_exec import (
     BoundDurableOperation,
     DurableOperation,
@@ -30,13 +28,13 @@ from pydantic_ai.durable_exec import (
     RoleBasedOperationConfig,
     ToolsetCallToolId,
 )
-from pydantic_ai.exceptions import ModelAPIError, ModelHTTPError
 from pydantic_ai.messages import AgentStreamEvent, ModelMessage
 from pydantic_ai.tools import RunContext
 
 from flowfabric.contract import limits
 from flowfabric.contract.step import short_name
 from flowfabric.pydantic_ai.costs import cost_of_recorded, spend, spending_on_failure
+from flowfabric.pydantic_ai.errors import keep_members, reraise
 from flowfabric.pydantic_ai.requests import encode_request, response_in
 from flowfabric.worker.context import Context, current_context
 from flowfabric.worker.replay.by_input import next_name
@@ -48,7 +46,6 @@ ResultT = TypeVar("ResultT")
 
 _ANY: Final[TypeAdapter[Any]] = TypeAdapter(Any)
 _TIMES: Final = re.compile(rb'"(?:request_)?timestamp":"[^"]*"')
-_HTTP_FIELDS: Final = frozenset(inspect.signature(ModelHTTPError.for_category).parameters)
 
 
 def handler_here() -> Context | None:
@@ -131,8 +128,12 @@ class Units(JournalCallableOperationBackend[None]):
         async def unit() -> Any:
             if not (is_request or isinstance(operation_id, ModelCompactMessagesId)):
                 return await body()
-            async with spending_on_failure():
-                recorded = await body()
+            try:
+                async with spending_on_failure():
+                    recorded = await body()
+            except Exception as error:
+                keep_members(error)
+                raise
             messages = cast("list[ModelMessage]", cache_key[1]) if is_request else []
             await spend(cost := cost_of_recorded(response_in(recorded), messages))
             return encode_request(recorded, messages, cost) if is_request else recorded
@@ -140,7 +141,7 @@ class Units(JournalCallableOperationBackend[None]):
         try:
             found = await ctx.step(next_name(_fit(self._name_of(ctx, operation_id, name, cache_key))), unit)
         except StepFailed as failed:
-            _reraise(failed)
+            reraise(failed)
         return found["recorded"] if is_request else found
 
     def _name_of(
@@ -182,15 +183,3 @@ def _digest(cache_key: tuple[object, ...]) -> str:
             with suppress(Exception):  # types are the user's own, and may raise anything
                 digest.update(_TIMES.sub(b"", _ANY.dump_json(each)))
     return digest.hexdigest()[:12]
-
-
-def _reraise(failed: StepFailed) -> NoReturn:
-    """Raise what a step raised, as agents handle errors by their types.
-
-    HTTP errors of a category have a type of their own that goes by the name of the category.
-    """
-    category: Any = getattr(exceptions, failed.kind, None)
-    fields = {name: value for name, value in failed.details.items() if name in _HTTP_FIELDS}
-    if not failed.raised.kind and "status_code" in fields and issubclass(category or object, ModelAPIError):
-        raise ModelHTTPError.for_category(category, **fields) from failed
-    failed.reraise()

@@ -1,4 +1,4 @@
-"""Budgets count the requests of a real provider's client: with their prices, and also when they are broken off."""
+"""Agents with a real provider's client: budgets count their requests, and errors are the same at each start."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from pydantic_ai.models.openai import OpenAIChatModel, OpenAICompaction, OpenAIR
 from pydantic_ai.providers.openai import OpenAIProvider
 from structlog.testing import capture_logs
 
-from flowfabric import App, Context
+from flowfabric import App, Context, StepFailed
 from flowfabric.pydantic_ai import FlowFabricDurability
 
 app = App("costs")
@@ -51,8 +51,12 @@ async def serve(request: httpx2.Request) -> httpx2.Response:
         yield f"data: {json.dumps(chunk)}\n\n".encode()
         if end == "hangs":
             await asyncio.Event().wait()
-        yield b'data: {"error": {"message": "overloaded"}}\n\n' if end == "breaks" else b"data: [DONE]\n\n"
+        if end == "drops":
+            raise httpx2.RemoteProtocolError("the peer has closed the connection")
+        yield b'data: {"error": {"type": "server_error"}}\n\n' if end == "breaks" else b"data: [DONE]\n\n"
 
+    if end == "away":
+        raise httpx2.ConnectError("refused")
     if end == "refused":
         return httpx2.Response(429, json={})
     if json.loads(request.content).get("stream"):
@@ -81,12 +85,13 @@ http = httpx2.AsyncClient(transport=httpx2.MockTransport(serve))
 provider = OpenAIProvider(openai_client=AsyncOpenAI(api_key="none", http_client=http, max_retries=0))
 chat, jobs = OpenAIChatModel("gpt-4o", provider=provider), OpenAIResponsesModel("gpt-4o", provider=provider)
 AGENTS = {
-    name: Agent(model, name=name, capabilities=[FlowFabricDurability(stream=name == "streams"), *more])
+    name: Agent(model, name=name, capabilities=[FlowFabricDurability(stream="stream" in name), *more])
     for name, model, *more in (
         ("plain", chat),
         ("streams", chat),
-        ("falls back", FallbackModel(chat, chat, fallback_on=is_poor)),
+        ("falls back", FallbackModel(chat, chat, fallback_on=[is_poor, ModelAPIError])),
         ("retries", chat, RetryOnModelErrors(retry_on=is_poor, initial_delay=0)),
+        ("retries streams", chat, RetryOnModelErrors(max_attempts=2, initial_delay=0)),
         ("polls", jobs),
         ("compacts", jobs, OpenAICompaction(message_count_threshold=1)),
     )
@@ -99,7 +104,7 @@ async def ask(ctx: Context, agent: str, *, is_in_step: bool) -> None:
         history = (await AGENTS["polls"].run("hello")).all_messages() if agent == "compacts" else None
         await AGENTS[agent].run("weather?", message_history=history)
 
-    with suppress(TimeoutError, ModelAPIError, FallbackExceptionGroup):
+    with suppress(TimeoutError, StepFailed if is_in_step else (ModelAPIError, FallbackExceptionGroup)):
         async with asyncio.timeout(60):
             await (ctx.step("ask", run) if is_in_step else run())
 
@@ -149,3 +154,27 @@ async def test_a_model_without_a_price_gets_a_warning(ff) -> None:
         _, used = await use(ff, "plain", "unpriced")
     assert used == {"calls": 1, "tokens": 1_100}
     assert [each["model"] for each in lines if each["event"] == "model_without_price"] == ["home-made"]
+
+
+@app.task
+async def catches(ctx: Context, agent: str) -> list[str]:
+    try:
+        found = [(await AGENTS[agent].run("weather?")).output]
+    except* ModelAPIError as group:
+        found = [type(each).__name__ for each in group.exceptions]
+    assert found == await ctx.step("first", found.copy)
+    await ctx.sleep("a while", "1h")
+    return found
+
+
+@pytest.mark.parametrize(
+    ("agent", "answers", "expected"),
+    [
+        ("falls back", "refused away", ["ModelRateLimitError", "ModelConnectionError"]),
+        ("retries streams", "drops ends", ["ends"]),
+        ("retries streams", "breaks drops", ["ModelConnectionError"]),
+    ],
+)
+async def test_errors_are_the_same_after_a_wait(ff, agent: str, answers: str, expected: list[str]) -> None:
+    ends[:] = answers.split()
+    assert (await (await ff.submit(catches, agent=agent)).result(), ends) == (expected, [])
