@@ -100,7 +100,8 @@ class Survey:
             is_up = True
             is_writable = await self._is_writable()
             async with within(READ_S):
-                executions = await self._count()
+                now_s = await self._stores.now_ms() / 1_000
+                executions = self._gauges.bound_waits(await self._count(), now_s)
                 workers = [await self._workers(namespace) for namespace in sorted(self._namespaces)]
                 if not self._only and not any(each.by_state["alive"] for each in workers):
                     await self._find_namespaces({each.state for each in executions})

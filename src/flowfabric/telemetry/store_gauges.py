@@ -39,6 +39,9 @@ class StoreGauges(Collector):
 
     def __init__(self) -> None:
         self._pairs: set[tuple[str, str]] = set()
+        self._read_at_s = 0.0
+        self._empty_at_s: dict[tuple[str, str], float] = {}
+        """For each lane and kind with waiting runs, when it was last read without any."""
         self._found: tuple[Metric, ...] = _families()
         self._registry = CollectorRegistry()
         self._registry.register(self)
@@ -73,6 +76,22 @@ class StoreGauges(Collector):
             leases.add_metric((found.namespace,), found.leases)
             stuck.add_metric((found.namespace,), found.stuck)
         self._found = families
+
+    def bound_waits(self, groups: Iterable[Executions], read_at_s: float) -> list[Executions]:
+        """Return a reading with no wait from before the last one in which its lane and kind had none.
+
+        A store knows only a run's place in line, which it keeps while it sleeps or waits for a person or a retry.
+        """
+        found: list[Executions] = []
+        empty_at_s: dict[tuple[str, str], float] = {}
+        for group in groups:
+            since_s = 0.0
+            if group.state == "waiting":
+                pair = (group.lane, group.kind)
+                since_s = empty_at_s[pair] = self._empty_at_s.get(pair, self._read_at_s)
+            found.append(group._replace(oldest_at_s=max(group.oldest_at_s, since_s)))
+        self._read_at_s, self._empty_at_s = read_at_s, empty_at_s
+        return found
 
     def _sum_by_labels(self, groups: tuple[Executions, ...]) -> dict[tuple[str, str, str], tuple[int, float]]:
         """Add up what shares its labels. A pair keeps its own for as long as there are executions of it."""
