@@ -103,6 +103,24 @@ for thread in threads:
     thread.join()
 """
 
+CAPTURING = """
+import sys
+from flowfabric.telemetry.exception_texts import find_origins
+from flowfabric.telemetry.sentry import FailedAttempt, capture
+
+class Declined(Exception): pass
+
+if len(sys.argv) > 1:
+    import sentry_sdk
+    ignored = [LookupError, "OSError", "__main__.Declined"]
+    sentry_sdk.init(sys.argv[1], default_integrations=False, ignore_errors=ignored)
+caused = ValueError()
+caused.__cause__ = KeyError()
+for error in (KeyError(), OSError(), Declined(), TimeoutError(), caused, None):
+    capture(FailedAttempt(type(error).__name__, "1", 0, "default", "error", "", find_origins(error), True))
+sys.modules["sentry_sdk"].flush(30)
+"""
+
 
 def events(collector: Collector) -> list[dict[str, Any]]:
     """Return the events that were sent, in their order."""
@@ -172,3 +190,24 @@ def test_attempts_that_fail_at_once_are_all_reported(tmp_path: Path) -> None:
     assert {event["tags"]["flowfabric.execution_id"] for event in found} == {
         str(index) for index in range(16)
     }
+
+
+def test_errors_that_the_program_ignores_are_not_reported(tmp_path: Path) -> None:
+    """As in Sentry's client, a class covers its subclasses and a name does not. Causes do not count."""
+    with collecting() as collector:
+        subprocess.run(
+            [sys.executable, "-c", CAPTURING, f"http://key@{collector.address}/1"],
+            cwd=tmp_path, env=environment({}), check=True, timeout=60,
+        )  # fmt: skip
+        found = events(collector)
+    assert {event["transaction"] for event in found} == {"TimeoutError", "ValueError", "NoneType"}
+
+
+def test_a_mistake_in_the_address_is_logged(tmp_path: Path) -> None:
+    """An exception would cut off what the worker does after the report of a failure."""
+    done = subprocess.run(
+        [sys.executable, "-c", CAPTURING],
+        cwd=tmp_path, env=environment({"SENTRY_DSN": "s3cret"}),
+        check=True, capture_output=True, text=True, timeout=60,
+    )  # fmt: skip
+    assert "failures_not_sent" in done.stderr and "s3cret" not in done.stderr

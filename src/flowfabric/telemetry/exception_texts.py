@@ -26,6 +26,13 @@ class Origin(NamedTuple):
 
     kind: str
     frames: list[Frame]
+    classes: tuple[str, ...] = ()
+    """The full names of its type and of that one's bases. It may have been raised in another process."""
+
+
+def name_class(kind: type) -> str:
+    """Return the full name of a class."""
+    return f"{kind.__module__}.{kind.__qualname__}"
 
 
 def are_included() -> bool:
@@ -48,7 +55,7 @@ def find_origins(error: BaseException | None, callers: Container[str] = ()) -> l
             (at.filename.encode(errors="replace").decode(), at.lineno or 0, at.name, at.line or "")
             for at in stack
         ]
-        found[id(each)] = Origin(type(each).__name__, frames)
+        found[id(each)] = Origin(type(each).__name__, frames, tuple(map(name_class, type(each).__mro__)))
         waiting += (None if each.__suppress_context__ else each.__context__, each.__cause__)
         if isinstance(each, BaseExceptionGroup):
             waiting += reversed(cast("BaseExceptionGroup[BaseException]", each).exceptions)
@@ -57,4 +64,4 @@ def find_origins(error: BaseException | None, callers: Container[str] = ()) -> l
 
 def format_origins(origins: Iterable[Origin]) -> str:
     """Write a traceback without messages."""
-    return "\n\n".join("".join((*traceback.format_list(frames), kind)) for kind, frames in origins)
+    return "\n\n".join("".join((*traceback.format_list(frames), kind)) for kind, frames, _ in origins)

@@ -1,19 +1,19 @@
 """Failed attempts as events for Sentry, if `sentry-sdk` is installed and SENTRY_DSN set, or the program has set it up.
 
 What must stay true: an event is made from names, ids, the exception's own message and its place in the code. Nothing of
-inputs, results or local variables is in it, however the program has configured its client.
+inputs, results or local variables is in it. A client that the program has set up adds its own breadcrumbs.
 """
 
 from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from threading import Lock
 from typing import Any, Final, NamedTuple
 
 from flowfabric.telemetry import log
-from flowfabric.telemetry.exception_texts import Origin, are_included
+from flowfabric.telemetry.exception_texts import Origin, are_included, name_class
 
 _LOG: Final = log.get_logger("flowfabric.telemetry")
 
@@ -67,13 +67,27 @@ def capture(failed: FailedAttempt) -> None:
             if not os.environ.get(DSN):
                 return
             # Nothing but failed attempts: who wants more sets up the client in the program.
-            sentry_sdk.init(
-                default_integrations=False,
-                auto_enabling_integrations=False,
-                integrations=[AtexitIntegration(callback=_say_nothing)],
-            )
+            try:
+                sentry_sdk.init(
+                    default_integrations=False,
+                    auto_enabling_integrations=False,
+                    integrations=[AtexitIntegration(callback=_say_nothing)],
+                )
+            except ValueError:  # its message may quote the key
+                _LOG.warning("failures_not_sent", next=f"set {DSN} to https://KEY@HOST/PROJECT")
+                return
+    if failed.origins and _is_ignored(failed.origins[-1], sentry_sdk.get_client().options["ignore_errors"]):
+        return
     event: Any = event_of(failed)
     sentry_sdk.capture_event(event)
+
+
+def _is_ignored(origin: Origin, ignored: Iterable[type | str]) -> bool:
+    """Apply the client's `ignore_errors`. The client itself does that only if it is given the exception."""
+    names = (origin.kind, *origin.classes[:1])
+    return any(
+        each in names if isinstance(each, str) else name_class(each) in origin.classes for each in ignored
+    )
 
 
 def event_of(failed: FailedAttempt) -> dict[str, Any]:
