@@ -48,6 +48,20 @@ ANSWERS = {
             "thoughtsTokenCount": 15,
         },
     },
+    "gemini's model_dump": {
+        "model_version": "m",
+        "candidates": [
+            {
+                "content": {
+                    "parts": [
+                        {"text": "Sunny", "function_call": None},
+                        {"text": None, "function_call": {"name": "weather", "args": {"city": "Oslo"}}},
+                    ]
+                }
+            }
+        ],
+        "usage_metadata": {"prompt_token_count": 1000, "candidates_token_count": 20},
+    },
     "bedrock": {
         "output": {"message": {"content": [{"text": "Sunny"}, {"toolUse": _USE}]}},
         "usage": {

@@ -39,6 +39,7 @@ class _Part(msgspec.Struct, frozen=True, rename="camel"):
     type: str | None = None
     tool_use: Any = None
     function_call: Any = None
+    dumped_call: Any = msgspec.field(default=None, name="function_call")
 
 
 class _Parts(msgspec.Struct, frozen=True):
@@ -71,6 +72,8 @@ class _Answer(_Message, frozen=True):
     # Gemini
     gemini_usage: msgspec.Raw = msgspec.field(default=msgspec.Raw(), name="usageMetadata")
     gemini_model: msgspec.Raw = msgspec.field(default=msgspec.Raw(), name="modelVersion")
+    dumped_model: msgspec.Raw = msgspec.field(default=msgspec.Raw(), name="model_version")
+    """As `model_dump` of its Python library names it."""
     candidates: msgspec.Raw = msgspec.Raw()
     # Ollama
     message: msgspec.Raw = msgspec.Raw()
@@ -96,7 +99,8 @@ def read_model(payload: Payload) -> ModelUse | None:
     usage, tools = _find_usage(answer), _count_tool_calls(answer)
     read, wrote = _count_tokens(usage)
     metadata = _read(answer.response_metadata, _Metadata) or _Metadata()
-    model = _read(answer.model or answer.gemini_model, str) or metadata.model_name
+    named = answer.model or answer.gemini_model or (answer.candidates and answer.dumped_model)
+    model = _read(named, str) or metadata.model_name
     is_talk = model and any((answer.messages, answer.prompt, answer.content, answer.choices))
     if not (read or wrote or tools or is_talk):
         return None
@@ -179,7 +183,8 @@ def _count_tool_calls(answer: _Answer) -> int:
 
 def _count_calls_in(parts: list[_Part] | None) -> int:
     return sum(
-        part.type in ("tool_use", "function_call") or bool(part.tool_use or part.function_call)
+        part.type in ("tool_use", "function_call")
+        or bool(part.tool_use or part.function_call or part.dumped_call)
         for part in parts or ()
     )
 
