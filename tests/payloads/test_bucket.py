@@ -49,6 +49,13 @@ async def test_a_download_goes_on_while_it_makes_progress(place, monkeypatch):
         await read(cut_after=10_000)
 
 
+async def test_a_refusal_says_its_reason(s3, monkeypatch):
+    """Servers name it after the first line of their answer."""
+    at_s3(s3, monkeypatch)
+    with pytest.raises(Unavailable, match="NoSuchBucket"):
+        await bucket.Bucket("s3://other").write("run/value", one(b"1"), 1)
+
+
 FORKING = """
 import os, signal, sys, flowfabric
 def submit(size):

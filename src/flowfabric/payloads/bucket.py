@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import AsyncIterable, AsyncIterator
 from datetime import timedelta
 from functools import cache
@@ -16,6 +17,7 @@ UPLOADS: Final = 4
 """Pieces on their way at once."""
 PARTS_MAX: Final = 9_000
 """Of one upload: S3 takes 10,000."""
+_CODE: Final = re.compile(r"<Code>([\w.]{1,80})</Code>")
 _first_process: Final = cache(os.getpid)
 
 
@@ -139,8 +141,10 @@ class Bucket:
             raise self._unavailable(error) from error
 
     def _unavailable(self, error: Exception) -> Unavailable:
+        # A wrong key, a missing right and a wrong clock all have the status 403: only the answer tells them apart.
+        code = f"{found[1]}: " if (found := _CODE.search(str(error))) else ""
         return Unavailable(
-            f"large payloads are kept in {self._url}, which cannot be used now: {_first_line(error)}"
+            f"large payloads are kept in {self._url}, which cannot be used now: {code}{_first_line(error)}"
         )
 
 
