@@ -24,5 +24,6 @@ spec:
         serverAddress: http://prometheus.monitoring:9090
         # Every server reports the same store. Running work counts, or workers would leave while they are needed.
         # Runs behind a full limit or in a paused queue count too: leave such tasks out, as by kind!="mail".
+        # If this Prometheus scrapes several stores, add the `job` of this one.
         query: sum(max by (lane, kind, state) (ff_executions{state=~"waiting|active"}))
         threshold: "16"

@@ -1,5 +1,6 @@
 # Alerts on FlowFabric's metrics, for `rule_files` of Prometheus. The times and shares suit most; change them to yours.
 # What a store holds is the same in every process that reads it: it is aggregated by `max` first.
+# They are for one store. With several, copy them for each and add its `job` to every metric.
 groups:
   - name: flowfabric
     rules:
