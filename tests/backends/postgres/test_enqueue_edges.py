@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import sys
+from types import ModuleType
 
 import asyncpg
 import psycopg
@@ -83,3 +85,10 @@ async def test_a_session_without_nulls_in_arrays(place: str) -> None:
             line.execute("SET LOCAL array_nulls = on")
             enqueued = flowfabric.enqueue_sync(line, "k")
         assert [lease.execution_id for lease in await working.claim(backend, max_tasks=2)] == [enqueued.id]
+
+
+def test_while_another_thread_imports_another_driver(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As the first client of a web server's process does. The module is there before its names are."""
+    with psycopg.connect(place) as connection, monkeypatch.context() as patched:
+        patched.setitem(sys.modules, "asyncpg", ModuleType("asyncpg"))
+        assert not flowfabric.enqueue_sync(connection, "ship").duplicate

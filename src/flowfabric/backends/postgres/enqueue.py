@@ -284,9 +284,11 @@ def inside(connection: Any, schema: str = SCHEMA_DEFAULT) -> Inside:
     """
     if _SCHEMA.fullmatch(schema) is None:
         raise Misuse(f"{schema!r} is not the name of a schema that FlowFabric makes")
+    # Only the connection's own driver is sure to be whole: another thread may be importing one of the others.
+    kinds: tuple[type, ...] = (*type(connection).__mro__, *connection.__class__.__mro__)
+    packages = {kind.__module__.partition(".")[0] for kind in kinds}
     for module, find in (("asyncpg", _asyncpg), ("psycopg", _psycopg), ("sqlalchemy", _sqlalchemy)):
-        # A program with such a connection has imported its driver.
-        if module in sys.modules and (way := find(connection)) is not None:
+        if module in packages and (way := find(connection)) is not None:
             return Inside(way, schema)
     raise Misuse(
         f"cannot enqueue on a {type(connection).__module__}.{type(connection).__qualname__}: give an asyncpg, psycopg "
