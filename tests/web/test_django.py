@@ -120,6 +120,15 @@ def test_a_worker_serves_its_backend_and_queues(manage, options, queues, schedul
     assert sorted(set(re.findall(r"shop\.[\w.]+", listed))) == schedules
 
 
+def test_a_server_has_the_store_of_the_setting(manage) -> None:
+    with manage("flowfabric", "serve", "--backend=far", "--listen=127.0.0.1:0") as server:
+        try:
+            serving = next(json.loads(line) for line in server.stdout if '"serving"' in line)
+        finally:
+            server.kill()
+    assert serving["store"] == "sqlite:///far.db"
+
+
 def test_a_stopped_worker_ends_beside_a_thread(manage, tmp_path) -> None:
     with (tmp_path / "site" / "shop" / "tasks.py").open("a") as tasks:
         tasks.write("import threading, flowfabric.process_end\nflowfabric.process_end.GRACE_S = 0.1\n")

@@ -1,4 +1,4 @@
-"""The input of a Django task's run: `args` and `kwargs`, and beside them the arguments that limits count by name."""
+"""A Django task's options, and its run's input: `args`, `kwargs` and the arguments that limits count by name."""
 
 # Django's tasks and settings have few types.
 # pyright: basic
@@ -6,14 +6,26 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from inspect import Parameter
+from dataclasses import dataclass, field
+from inspect import Parameter, Signature
 from typing import Any, Final
 
 from flowfabric.contract import limits
+from flowfabric.contract.policies import ExecutionPolicy
 from flowfabric.django.interface import Task
 from flowfabric.parameters import signature_of
+from flowfabric.worker import App
 
+SCHEDULING: Final = frozenset({"schedule", "timezone", "overlap", "catch_up"})
+"""The options that belong to a task's schedule."""
 _TAKEN: Final = frozenset({"ctx", "args", "kwargs"})
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FlowFabricTask(Task):
+    """A task with options of `@app.task`: `@task(retries=3, timeout="5m", schedule="@daily")`."""
+
+    options: Mapping[str, Any] = field(default_factory=dict, hash=False)
 
 
 def find_named(task: Task) -> list[Parameter]:
@@ -52,7 +64,19 @@ def split_input(task: Task, whole: Mapping[str, Any]) -> tuple[list[Any], dict[s
 
 def options_of(task: Task) -> Mapping[str, Any]:
     """Return the options of `@app.task`. A task that was declared for another backend has none."""
-    return getattr(task, "options", {})
+    return task.options if isinstance(task, FlowFabricTask) else {}
+
+
+def policy_of(task: Task) -> ExecutionPolicy | None:
+    """Return the retries, timeouts and limits of a task's runs. Raises: `Misuse` for an option that cannot work."""
+    options = {name: value for name, value in options_of(task).items() if name not in SCHEDULING}
+    if not options:
+        return None
+
+    def stand_in(**_: Any) -> None: ...
+
+    vars(stand_in)["__signature__"] = Signature(find_named(task))
+    return App().task(name=task.module_path, **options)(stand_in).defaults.policy
 
 
 def _is_counted(task: Task) -> bool:

@@ -8,8 +8,6 @@ from __future__ import annotations
 import inspect
 import os
 import sys
-from collections.abc import Mapping
-from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final
 from urllib.parse import quote, urlencode
@@ -27,7 +25,7 @@ from flowfabric.client.enqueueing import enqueue_sync
 from flowfabric.client.running_dev import URL_VARIABLE
 from flowfabric.contract.errors import ExecutionNotFound, InvalidInput
 from flowfabric.contract.states import PublicState
-from flowfabric.django.arguments import build_input, options_of
+from flowfabric.django.arguments import FlowFabricTask, build_input, options_of, policy_of
 from flowfabric.django.interface import (
     BaseTaskBackend,
     Task,
@@ -66,13 +64,6 @@ _PLACE: Final = frozenset({"host", "port", "service", "passfile", "target_sessio
 """Options of a database that lead to it. With the ones for TLS, the store gets them, too."""
 _clients: Final[dict[object, BlockingClient]] = {}
 """Django makes a backend for each thread, and under ASGI for each request. They share their connections."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FlowFabricTask(Task):
-    """A task with options of `@app.task`: `@task(retries=3, timeout="5m", schedule="@daily")`."""
-
-    options: Mapping[str, Any] = field(default_factory=dict, hash=False)
 
 
 class Backend(BaseTaskBackend):
@@ -137,13 +128,15 @@ class Backend(BaseTaskBackend):
             "arguments": whole,
             "lane": task.queue_name,
             "priority": task.priority + PRIORITY_DEFAULT,
+            "policy": policy_of(task),  # no worker may have published it yet
             "delay": timezone.make_aware(after) if after and timezone.is_naive(after) else after,
         }
         if (database := self.options.get("DATABASE")) is not None:
             with transaction.atomic(using=database):
                 connection = connections[database]
                 connection.ensure_connection()
-                run_id = enqueue_sync(connection.connection, task.module_path, **options).id
+                with connection.wrap_database_errors:
+                    run_id = enqueue_sync(connection.connection, task.module_path, **options).id
         else:
             run_id = self.client.submit(task.module_path, **options).id
         now = datetime.now(UTC)

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import importlib
 import logging
 import os
@@ -28,9 +29,11 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import close_old_connections, connections
 from django.utils.module_loading import module_has_submodule
 
+from flowfabric.contract import ids
+from flowfabric.contract.errors import InvalidInput
 from flowfabric.contract.execution import ExecutionComplete, ExecutionFail
 from flowfabric.contract.lease import Lease
-from flowfabric.django.arguments import find_named, options_of
+from flowfabric.django.arguments import SCHEDULING, find_named, options_of
 from flowfabric.django.backend import BACKEND_VARIABLE, DECLARED, Backend, find_backends
 from flowfabric.django.interface import (
     Task,
@@ -51,7 +54,6 @@ from flowfabric.worker.attempt import CURRENT, Attempt
 from flowfabric.worker.task import AnyTask
 
 _LOG: Final = log.get_logger("flowfabric.django")
-_SCHEDULING: Final = frozenset({"schedule", "timezone", "overlap", "catch_up"})
 _OF_EVERY_RUNNER: Final = (
     Parameter("ctx", Parameter.POSITIONAL_OR_KEYWORD),
     Parameter("args", Parameter.KEYWORD_ONLY, default=()),
@@ -82,11 +84,11 @@ def app_of() -> App:
     app = App("django")
     make_task: Any = app.task
     with _outside_of_the_loop():
-        tasks = _find_tasks()
+        tasks = find_tasks()
     for task in tasks:
         options = options_of(task)
         if served is not None and task.backend not in served:  # its own store has its schedule
-            options = {name: value for name, value in options.items() if name not in _SCHEDULING}
+            options = {name: value for name, value in options.items() if name not in SCHEDULING}
         made = make_task(
             _runner(task),
             name=task.module_path,
@@ -116,15 +118,24 @@ def _outside_of_the_loop() -> Generator[None]:
         asyncio._set_running_loop(loop)
 
 
-def _find_tasks() -> list[Task]:
-    """Return the tasks in the modules `tasks`, and all others that the applications and their views import."""
+def find_tasks() -> list[Task]:
+    """Return the tasks in the modules `tasks`, and all others that the applications and their views import.
+
+    Tasks of other kinds of backends are among them, as `using(backend=...)` may send them here.
+    """
     found: dict[str, Task] = {}
+    foreign: dict[str, Task] = {}
+    alias = find_backends(os.environ.get(BACKEND_VARIABLE))[0].alias
     for config in apps.get_app_configs():
         if config.module is not None and module_has_submodule(config.module, "tasks"):
             module = importlib.import_module(f"{config.name}.tasks")
             for task in tuple(vars(module).values()):
-                if isinstance(task, Task) and isinstance(task_backends[task.backend], Backend):
+                if not isinstance(task, Task):
+                    continue
+                if isinstance(task_backends[task.backend], Backend):
                     found.setdefault(task.module_path, task)
+                elif _has_valid_names(task):
+                    foreign.setdefault(task.module_path, set_fields(copy.copy(task), backend=alias))
     if isinstance(urls := getattr(settings, "ROOT_URLCONF", None), str):
         try:
             importlib.import_module(urls)
@@ -132,7 +143,16 @@ def _find_tasks() -> list[Task]:
             _LOG.warning(
                 "urls_not_imported", error=repr(error), hint="tasks that only views import do not run"
             )
-    return list((DECLARED | found).values())
+    return list((foreign | DECLARED | found).values())
+
+
+def _has_valid_names(task: Task) -> bool:
+    try:
+        ids.check_name(task.module_path, "kind")
+        ids.check_lane(task.queue_name)
+    except InvalidInput:
+        return False
+    return True
 
 
 def _with_fresh_connections(function: Callable[[], Any]) -> Any:

@@ -3,6 +3,8 @@
 import json
 import os
 
+import django
+
 from project.settings import *  # noqa: F403 -- as Django's own documentation has it
 from project.settings import TASKS
 
@@ -15,6 +17,10 @@ TASKS["far"] = {
     "BACKEND": "flowfabric.django.Backend",
     "QUEUES": ["far"],
     "OPTIONS": {"URL": "sqlite:///far.db"},
+}
+TASKS["dummy"] = {
+    "BACKEND": f"{'django.tasks' if django.VERSION >= (6,) else 'django_tasks'}.backends.dummy.DummyBackend",
+    "QUEUES": [],
 }
 ROOT_URLCONF = "project.urls"
 TIME_ZONE = "Asia/Tokyo"

@@ -93,6 +93,16 @@ def overruns() -> str:
     return "too late"
 
 
+@task(backend="dummy")
+def moves() -> str:
+    return "moved"
+
+
+@task(backend="dummy", queue_name="no name of ours")
+def stays() -> None:
+    pass
+
+
 @task(process=True)
 def apart() -> str:
     return "in a process"

@@ -14,12 +14,16 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 
 from flowfabric.cli import main, output
+from flowfabric.client.endpoint import is_server_url
+from flowfabric.contract.ids import DEFAULT_LANE
 from flowfabric.django.backend import BACKEND_VARIABLE, Backend, find_backends
 from flowfabric.django.interface import task_backends
-from flowfabric.django.running import keep_logging
+from flowfabric.django.running import find_tasks, keep_logging
 from flowfabric.process_end import PROCESS_END
 
 WORKER = "worker"
+SERVE = "serve"
+_STORE_VARIABLES = ("FF_STORE", "FF_BACKEND", "FF_SQLITE_PATH")
 _QUEUE_OPTIONS = frozenset({"--queue", "--lane"})
 
 
@@ -38,7 +42,7 @@ class Command(BaseCommand):
             sys.exit(f"CommandError: {error}")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Do the same for `call_command`."""
+        """Run the command that the arguments name."""
         alias, arguments = _take_own_options(list(args))
         try:
             backends = find_backends(alias)
@@ -50,6 +54,8 @@ class Command(BaseCommand):
             os.environ["FLOWFABRIC_URL"] = backends[0].url
         if token := backends[0].options.get("TOKEN"):
             os.environ["FLOWFABRIC_TOKEN"] = token
+        if arguments[:1] == [SERVE]:
+            _name_store_for_server()
         if arguments[:1] == [WORKER]:
             keep_logging()
             arguments = [WORKER, "flowfabric.django:app", *_queues(backends, arguments), *arguments[1:]]
@@ -59,11 +65,20 @@ class Command(BaseCommand):
         main(arguments)
 
 
+def _name_store_for_server() -> None:
+    """A server does not read FLOWFABRIC_URL. Its own options and variables win."""
+    url = os.environ.get("FLOWFABRIC_URL")
+    if url and not is_server_url(url) and not any(map(os.environ.get, _STORE_VARIABLES)):
+        os.environ["FF_STORE"] = url
+
+
 def _queues(backends: list[Backend], arguments: list[str]) -> list[str]:
     """Return options for the queues of the setting, unless the command names its own."""
     if any(each.partition("=")[0] in _QUEUE_OPTIONS for each in arguments):
         return []
     queues = {queue for backend in backends for queue in backend.queues}
+    if queues and (allow_any := {backend.alias for backend in backends if not backend.queues}):
+        queues |= {DEFAULT_LANE, *(task.queue_name for task in find_tasks() if task.backend in allow_any)}
     return [option for queue in sorted(queues) for option in ("--queue", queue)]
 
 

@@ -10,8 +10,9 @@ from unittest.mock import patch
 
 import pytest
 from django.conf import settings
+from django.core.management import load_command_class
 from django.core.management.base import BaseCommand
-from django.db import connection, transaction
+from django.db import InternalError, connection, transaction
 from django.test import RequestFactory, override_settings
 from django.utils import timezone
 
@@ -59,6 +60,10 @@ class Command(BaseCommand):
         self.end_in_every_way()
         self.count_by_arguments()
         self.look_outside_of_tasks()
+        self.enqueue_before_any_worker()
+        self.fail_as_django_does()
+        self.change_the_backend()
+        self.allow_any_queue()
         self.stdout.write("all is well")
 
     def place(self) -> None:
@@ -168,3 +173,31 @@ class Command(BaseCommand):
         with override_settings(USE_TZ=False):
             later = jobs.count.using(run_after=datetime(2100, 1, 1, 9)).enqueue()
         assert client.run(later.id).describe().waiting.until_ms == 4_102_444_800_000
+
+    def enqueue_before_any_worker(self) -> None:
+        """A run has the options of its task, also where no worker has published them."""
+        result = tasks.ship.using(backend="far", queue_name="far").enqueue(1)
+        policy = result.task.get_backend().client.run(result.id).describe().policy
+        assert policy.retry_policy and policy.retry_policy.max_retries == 3, policy
+        assert policy.timeout_policy.attempt_timeout_ms == 300_000, policy
+
+    def fail_as_django_does(self) -> None:
+        """Whoever repeats transactions catches the errors of `django.db`, not those of its driver."""
+        with pytest.raises(InternalError, match="read-only"), transaction.atomic():
+            connection.cursor().execute("SET TRANSACTION READ ONLY")
+            tasks.ship.enqueue(1)
+
+    def change_the_backend(self) -> None:
+        """The worker has tasks that are declared for a backend of another kind."""
+        moved = tasks.moves.using(backend="default").enqueue()
+        assert moved.task.get_backend().client.run(moved.id).describe().kind_known
+        assert signals_of(moved.id) == [["SUCCESSFUL", "SUCCESSFUL", "moved"]]
+
+    def allow_any_queue(self) -> None:
+        """A backend without QUEUES has those of its tasks served, beside the QUEUES of others."""
+        with (
+            patch.object(tasks.ship.get_backend(), "queues", set()),
+            patch("flowfabric.django.management.commands.flowfabric.main") as main,
+        ):
+            load_command_class("flowfabric.django", "flowfabric").handle("worker")
+        assert main.call_args.args[0][3::2] == ["bulk", "default", "mail"], main.call_args
