@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
-from typing import Any, TypedDict
+from typing import Annotated, Any, TypedDict
 
 import msgspec
 import pytest
@@ -15,7 +15,7 @@ from mcp.server.auth.middleware.bearer_auth import AuthenticatedUser
 from mcp.server.auth.provider import AccessToken
 from mcp.server.mcpserver import MCPServer
 from mcp_types import MISSING_REQUIRED_CLIENT_CAPABILITY, CallToolResult, ElicitResult
-from pydantic import BaseModel, field_validator
+from pydantic import BaseModel, Field, field_validator
 
 from flowfabric import App, Context, File, PermanentError, TaskCancelled, TaskFailed
 from flowfabric.mcp import Runs
@@ -320,6 +320,25 @@ async def test_a_model_arrives_as_the_client_sent_it(ff: Embedded, extensions) -
         result = await client.call_tool("update", {"patches": [{"name": "Ada"}]})
         assert result.content[0].text == '[{"name":"Dr Ada"}]'
         assert (await client.call_tool("update", {"patches": [{"mail": 1}]})).is_error
+
+
+bounded = App("bounded")
+
+
+@bounded.task
+def pay(cents: Annotated[int, Field(le=100)], **extras: int) -> int:
+    return cents
+
+
+@pytest.mark.parametrize("extensions", [[], [Tasks()]], ids=["waiting", "with tasks"])
+async def test_the_bounds_that_a_tool_shows_hold(ff: Embedded, extensions) -> None:
+    server = MCPServer("shop", extensions=[Runs(ff.client, bounded)])
+    async with Worker(ff.backend, bounded), Client(server, extensions=extensions) as client:
+        assert (await client.list_tools()).tools[0].input_schema["properties"]["cents"]["maximum"] == 100
+        assert (await client.call_tool("pay", {"cents": 100})).content[0].text == "100"
+        for extras in ({}, {"tip": 1}):
+            result = await client.call_tool("pay", {"cents": 101, **extras})
+            assert result.is_error and "less than or equal to 100" in result.content[0].text
 
 
 async def test_a_declined_question_is_a_rejection(ff: Embedded) -> None:

@@ -28,7 +28,7 @@ SECRET = "s" * 32
 @app.task
 async def refund(ctx: Context, cents: int) -> str:
     """Pay money back once somebody has approved it."""
-    await ctx.step("a long text", str, "x" * ANSWER_MAX)
+    await ctx.step("a long text", str, '"x' * ANSWER_MAX)
     verdict = await ctx.wait_for_signal("review", about={"cents": cents})
     return "refunded" if verdict.approved else f"refused: {verdict.reason}"
 
@@ -50,6 +50,7 @@ async def assistant(scopes: str, **more: str) -> AsyncIterator[tuple[Client, Rig
 async def call(client: Client, tool: str, **arguments: Any) -> Any:
     """Call a tool and read its answer; that of a refusal has an `error`."""
     result = await client.call_tool(tool, arguments)
+    assert len(result.content[0].text) <= ANSWER_MAX
     found = json.loads(result.content[0].text)
     assert result.is_error == ("error" in found)
     return found
@@ -81,8 +82,11 @@ async def test_an_assistant_starts_explains_and_approves_a_run() -> None:
         await call(client, "signal_decide", **decision, waitpoint_id=point["waitpoint_id"])
         ended = await call(client, "execution_read_result", execution_id=run_id, wait_ms=20_000)
         assert ended["result"] == "refunded"
+        for states, count in ((["failed", "completed"], 1), (["failed"], 0), ([], 1)):
+            assert len((await call(client, "execution_list", states=states))["executions"]) == count
+        assert len((await call(client, "execution_list", kind=None))["executions"]) == 1
         long = await call(client, "step_list", execution_id=run_id)
-        assert long["characters"] > ANSWER_MAX == len(long["cut_off"])
+        assert long["characters"] > ANSWER_MAX > len(long["cut_off"]) > ANSWER_MAX / 3
         unknown = await call(client, "execution_count", colour="red")
         assert "has no colour" in unknown["error"]["message"]
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, cast
 
 import msgspec
 
@@ -21,9 +21,16 @@ def command_of(operation: Operation, route: Route, values: Mapping[str, Any]) ->
     path = {name: str(values[name]) for name in route.fields}
     rest = {name: value for name, value in values.items() if name not in path}
     if route.method == "GET":
-        query = [(name, _query_text(value)) for name, value in rest.items()]
+        query = [(name, _query_text(each)) for name, value in rest.items() for each in _query_values(value)]
         return wire.decode_command(operation, path=path, query=query, body=b"")
     return wire.decode_command(operation, path=path, query=(), body=msgspec.json.encode(rest))
+
+
+def _query_values(value: Any) -> Sequence[Any]:
+    """A query repeats a name for each item of a list, and has no null."""
+    if isinstance(value, list | tuple):
+        return cast("Sequence[Any]", value)
+    return () if value is None else (value,)
 
 
 def _query_text(value: Any) -> str:

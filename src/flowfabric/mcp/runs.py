@@ -32,7 +32,7 @@ from mcp_types import (
     Result,
     TextContent,
 )
-from pydantic import ConfigDict, Field
+from pydantic import ConfigDict, Field, TypeAdapter
 from pydantic.alias_generators import to_camel
 
 from flowfabric.client.errors import RunEnded
@@ -44,7 +44,7 @@ from flowfabric.contract.execution import ExecutionSnapshot
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.transient import is_unanswered
 from flowfabric.mcp.questions import Questions
-from flowfabric.mcp.schemas import annotate_for_pydantic
+from flowfabric.mcp.schemas import annotate_for_pydantic, find_violation
 from flowfabric.worker import App
 from flowfabric.worker.task import AnyTask
 
@@ -124,6 +124,11 @@ class Runs(Extension):
         self._tasks: Mapping[str, AnyTask] = app.tasks
         self._find_task: Callable[[str], AnyTask | None] = app.find
         self._questions: Questions = Questions(ff)
+        self._adapters: Mapping[str, Mapping[str, TypeAdapter[Any]]] = {
+            name: {argument: TypeAdapter(hint) for argument, hint in _hints_of(task).items()}
+            for name, task in self._tasks.items()
+        }
+        """By task and argument, for the calls that the server does not check."""
 
     def tools(self) -> Sequence[ToolBinding]:
         """Return a tool for each task, with its arguments and docstring."""
@@ -147,10 +152,13 @@ class Runs(Extension):
         called, arguments = self._tasks.get(params.name), dict(params.arguments or {})
         if called is None:
             return await call_next(ctx)
+        # The server would drop arguments that the tool does not name; the submit takes or refuses them.
+        if not _knows_tasks(ctx) and arguments.keys() <= set(called.signature.names):
+            return await call_next(ctx)
+        if violation := find_violation(self._adapters[params.name], arguments):
+            return _error_result(violation)
         if not _knows_tasks(ctx):
-            # The server would drop arguments that the tool does not name; the submit takes or refuses them.
-            is_named = arguments.keys() <= set(called.signature.names)
-            return await (call_next(ctx) if is_named else self._call(called, arguments))
+            return await self._call(called, arguments)
         try:
             async with self._run_for_call(called, arguments) as run:
                 task = await self._state(run, ctx)
@@ -184,7 +192,7 @@ class Runs(Extension):
         async def call(**arguments: Any) -> CallToolResult:
             return await self._call(task, arguments)
 
-        hints = {name: annotate_for_pydantic(each) for name, each in task.signature.annotations.items()}
+        hints = _hints_of(task)
         parameters = inspect.signature(task.function).parameters.values()
         own = [each.replace(annotation=hints[each.name]) for each in parameters if each.name in hints]
         setattr(call, "__signature__", inspect.Signature(own))  # noqa: B010 -- functions have none in their type
@@ -280,6 +288,10 @@ class Runs(Extension):
             case _:
                 pass
         return task
+
+
+def _hints_of(task: AnyTask) -> dict[str, Any]:
+    return {name: annotate_for_pydantic(each) for name, each in task.signature.annotations.items()}
 
 
 def _knows_tasks(ctx: Context) -> bool:

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Annotated, Any, cast
 
-from pydantic import PydanticUserError, TypeAdapter, WithJsonSchema, WrapValidator
+from pydantic import PydanticUserError, TypeAdapter, ValidationError, WithJsonSchema, WrapValidator
 
-from flowfabric.client.values import TypedDecoder
+from flowfabric.client.models import message_of
+from flowfabric.client.values import TypedDecoder, encode_json
 from flowfabric.worker.describing import input_schema
 
 
@@ -36,6 +37,17 @@ def annotate_for_pydantic(annotation: Any) -> Any:
         return Annotated[Any, WithJsonSchema(schema)]
     has_models = TypedDecoder(annotation, "an argument of a tool").has_models
     return Annotated[annotation, WrapValidator(_check_only)] if has_models else annotation
+
+
+def find_violation(adapters: Mapping[str, TypeAdapter[Any]], arguments: Mapping[str, Any]) -> str | None:
+    """Say which argument its tool's schema does not allow. A submit does not check pydantic's constraints."""
+    for name, adapter in adapters.items():
+        if name in arguments:
+            try:
+                adapter.validate_json(encode_json(arguments[name]))
+            except ValidationError as error:
+                return f"argument {name}: {message_of(error)}"
+    return None
 
 
 def _check_only(plain: Any, validate: Callable[[Any], Any]) -> Any:

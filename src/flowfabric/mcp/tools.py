@@ -119,15 +119,16 @@ async def call(client: Client, name: str, arguments: Mapping[str, Any]) -> str:
     command = command_of(operation, route, values)
     reply = await getattr(getattr(client.stores, operation.concept), operation.verb)(command)
     text = bytes(wire.encode_reply(operation, reply)).decode()
-    if len(text) <= ANSWER_MAX:
-        return text
-    return msgspec.json.encode(
-        {
-            "cut_off": text[:ANSWER_MAX],
+    answer, kept = text, ANSWER_MAX
+    while len(answer) > ANSWER_MAX:  # what is kept grows by its escapes
+        cut = {
+            "cut_off": text[:kept],
             "characters": len(text),
             "next": "ask for less, or for one thing alone",
         }
-    ).decode()
+        answer = msgspec.json.encode(cut).decode()
+        kept = kept * ANSWER_MAX // len(answer)
+    return answer
 
 
 async def serve(client: Client) -> None:
