@@ -377,6 +377,33 @@ async def test_a_winner_that_awaits_nothing_lets_the_others_catch_up(ff: Lab, or
     assert called == dict.fromkeys("abc", 1) and not await log_of(ff, run)
 
 
+@app.task(formerly="afar")
+async def renamed() -> str:
+    return await work("renamed", 1)
+
+
+async def test_check_accepts_a_call_that_has_lost_to_an_instant_branch(ff: Lab) -> None:
+    """The next attempt cancels it before it begins. Its end has left a waitpoint all the same."""
+
+    async def body(ctx: Context) -> Any:
+        await ctx.first("race", shows=ctx.progress(50), calls=ctx.call(renamed))
+        await ctx.step("wrap", work, "wrap", 2, 2)
+        return await ctx.step("pack", work, "pack", 600)
+
+    bodies.append(body)
+    ff.crash_at("wrap")
+    run = await ff.client.submit(chooses)
+    await ff.advance(minutes=2)
+    history = await read_history(ff.backend, run.id, ff.clock.now_ms())
+    assert (await asyncio.to_thread(play, history, chooses)).message == "does 'pack'"
+    await ff.advance(hours=3)
+    assert (await outcome(run), called, await log_of(ff, run)) == (
+        "pack",
+        {"renamed": 1, "wrap": 2, "pack": 1},
+        [],
+    )
+
+
 async def test_check_plays_a_choice_and_names_a_branch_that_is_gone(ff: Lab) -> None:
     """Before and after the choice the run goes on with its own code. Without the chosen branch it fails for good."""
 
