@@ -34,7 +34,9 @@ LOWEST_TESTS := tests/worker/test_signature.py tests/worker/test_logs.py tests/w
 LOWEST_EXTRAS := otel postgres pydantic sentry sso valkey
 NEWEST := build/newest
 NEWEST_PYTHON ?= python3.15
-NEWEST_TESTS := tests/client/test_greenlets.py tests/langgraph/test_random_graphs.py $(patsubst %,tests/worker/test_%.py,\
+# Django 6 needs a newer Python than the other tests may have.
+NEWEST_TESTS := tests/client/test_greenlets.py tests/langgraph/test_random_graphs.py \
+	tests/web/test_django.py::test_the_page_works $(patsubst %,tests/worker/test_%.py,\
 	anyio asyncio_internals cancelled_worker failures first newer_pythons outside_steps passed_limits paused_branches \
 	random_branches random_handlers returned signature)
 IMAGE_EXTRAS := buckets otel postgres sentry sso valkey
