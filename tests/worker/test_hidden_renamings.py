@@ -119,3 +119,31 @@ async def test_without_a_later_wait_the_log_warns(ff) -> None:
     await run.reject()
     assert await questions(ff) == []
     assert "'charge' is new, and nothing asks any more for 'pay'" in await log_of(run)
+
+
+@app.task
+async def notifies() -> None:
+    """End at once."""
+
+
+@app.task(on_changed_steps="ask")
+async def gives_up(ctx: Context) -> None:
+    async def order() -> None:
+        await ctx.submit(notifies)
+
+    await ctx.first("race", order=ctx.step("order", order), enough=ctx.step("enough", pay, "enough", 1))
+    await ctx.sleep("rest", "1m")
+    await ctx.step("mail", pay, "mail")
+
+
+async def test_a_submit_that_was_cut_off_inside_of_a_step_is_no_renaming(ff, monkeypatch) -> None:
+    """The end of its task leaves a waitpoint, as that of an open call does."""
+    call = ff.backend.flow.call
+
+    async def answers_never(command) -> None:
+        await call(command)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(ff.backend.flow, "call", answers_never)
+    run = await ff.client.submit(gives_up)
+    assert (await questions(ff), await log_of(run), paid) == ([], "", ["enough", "mail"])
