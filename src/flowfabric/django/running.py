@@ -49,6 +49,7 @@ from flowfabric.django.interface import (
 from flowfabric.django.results import PRIORITY_DEFAULT, as_enqueued, error_of, instant, result_of, set_fields
 from flowfabric.payloads.reading import read_input
 from flowfabric.telemetry import log
+from flowfabric.telemetry.exception_texts import name_class
 from flowfabric.worker import App, Context, SyncContext
 from flowfabric.worker.attempt import CURRENT, Attempt
 from flowfabric.worker.task import AnyTask
@@ -232,7 +233,7 @@ async def _announce_end(
 
 
 def _describe(error: BaseException) -> TaskError:
-    path = f"{type(error).__module__}.{type(error).__qualname__}"
+    path = name_class(type(error))
     return TaskError(exception_class_path=path, traceback="".join(format_exception(error)))
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Iterable, Sequence
-from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from decimal import Decimal
 from functools import lru_cache
@@ -15,6 +14,7 @@ from pydantic_ai.exceptions import FallbackExceptionGroup
 from pydantic_ai.messages import ModelMessage, ModelResponse
 from pydantic_ai.usage import RequestUsage
 
+from flowfabric.blocks import async_block
 from flowfabric.telemetry import log
 from flowfabric.worker.context import Context, SyncContext, current_context
 
@@ -100,7 +100,7 @@ def note_broken_off(response: ModelResponse) -> None:
         parts.append(response)
 
 
-@asynccontextmanager
+@async_block
 async def spending_on_failure() -> AsyncGenerator[None]:
     """Surround a request. A provider also bills one that is broken off, but none that it has refused."""
     former = _BROKEN_OFF.set(parts := [])
