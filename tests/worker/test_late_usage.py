@@ -10,6 +10,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from flowfabric import App, Client, Context, StepFailed, SyncContext, current_context
+from flowfabric.chance import CHANCE
 from flowfabric.contract.errors import OutcomeUnknown, Unavailable
 from flowfabric.contract.lease import LeaseRevoke
 from flowfabric.worker import Worker
@@ -103,6 +104,25 @@ async def pays(ctx: Context, timeout: float | None = None) -> None:
 
     with suppress(StepFailed):
         await ctx.using(timeout=timeout).step("pay", pay)
+
+
+@pytest.mark.parametrize("jitter", [0, 0.5, 0.999])
+@pytest.mark.parametrize("outage_s", [0.4, 0.8, 1.3])
+async def test_a_late_report_outlasts_a_short_outage(ff, monkeypatch, outage_s: float, jitter: float) -> None:
+    spend, times_s = ff.backend.budget.spend, []
+
+    async def is_away_at_first(command):
+        times_s.append(asyncio.get_running_loop().time())
+        if times_s[-1] < times_s[0] + outage_s:
+            raise Unavailable
+        return await spend(command)
+
+    await ff.client.budgets.set("model", {"tokens": 100})
+    monkeypatch.setattr(ff.backend.budget, "spend", is_away_at_first)
+    monkeypatch.setattr(CHANCE, "random", lambda: jitter)
+    await ff.client.submit(streams)
+    await ff.advance(seconds=7)
+    assert (await ff.client.budgets.describe("model")).used == {"tokens": 40}
 
 
 @pytest.mark.parametrize("first", ["refused", "away", "unanswered", "lost"])

@@ -22,6 +22,8 @@ from flowfabric.worker.report_window import ReportWindow
 
 LATE_WITHIN_S: Final = 1.5
 """The time for a report after a cancel. A little later its task would count as stuck."""
+LATE_PAUSE_MAX_S: Final = 0.15
+"""Pauses that kept doubling would sleep through the second half of that time."""
 
 
 def is_late(run: Attempt) -> bool:
@@ -78,7 +80,7 @@ class UsageReport:
             with suppress(*TRANSIENT):
                 await self._run.stores.budget.spend(command)
                 return
-            await asyncio.sleep(pause_s(tries))
+            await asyncio.sleep(pause_s(tries, LATE_PAUSE_MAX_S))
 
     def _send_shielded(self, command: BudgetSpend) -> Awaitable[UsageApplied | HardBreach]:
         self._sending = start_aside(self._run.loop, self._send_once(command))
