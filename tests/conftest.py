@@ -20,6 +20,7 @@ import tests.postgres.session
 import tests.valkey.servers
 import tests.valkey.session
 from flowfabric.backends import recent
+from flowfabric.chance import CHANCE
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.field_types import fields_of
 from flowfabric.contract.operations import OPERATIONS
@@ -64,8 +65,9 @@ def pytest_report_header() -> list[str]:
     ]
 
 
-def pytest_runtest_setup() -> None:
-    """Begin without a configuration of logging: whoever looks at what was logged leaves one behind."""
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Give a test the same jitter in each run, and no configuration of logging: `capture_logs` leaves one behind."""
+    CHANCE.seed(item.nodeid)
     if structlog.is_configured():
         structlog.reset_defaults()
 

@@ -7,6 +7,7 @@ not come up, the end of its log is told.
 
 from __future__ import annotations
 
+import secrets
 import signal
 import socket
 import time
@@ -15,7 +16,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import ClassVar, Final, Self
 
-from flowfabric.chance import CHANCE
 from flowfabric.contract.errors import Unavailable
 from flowfabric.provision.processes import BoundProcess
 
@@ -47,7 +47,7 @@ def is_free(port: int) -> bool:
 def free_port() -> int:
     """Return a loopback port that nobody listens on now."""
     for _ in range(PORTS_TRIED):
-        port = CHANCE.choice(PORTS)
+        port = secrets.choice(PORTS)
         if is_free(port):
             return port
     raise Unavailable(f"no free port in {PORTS_TRIED} tries from {PORTS.start} to {PORTS.stop - 1}")
