@@ -18,6 +18,7 @@ from flowfabric.engine.timers import FAILURES_BEFORE_SKIP
 from flowfabric.rules.version import RECOVERY_MS
 from tests.simulator.history import History
 from tests.simulator.loop import now, pause
+from tests.simulator.tasks import MAX_RUNNING
 
 LATE_S = 3.0
 CLOCK_FAULTS = ("wrong_server_clock", "clock_jump")
@@ -77,7 +78,8 @@ async def watch_queues(cluster: Any) -> None:
                 and not await _awaits_its_track(cluster.backend, info, claims)
             ):
                 starts = History.current.counts[info.execution_id, "start"]
-                if info.kind.endswith("rated"):  # another run may take the room between two looks
+                # Another run may take the room between two looks.
+                if info.kind.endswith("rated") or info.kind in MAX_RUNNING:
                     starts = sum(note.kind == info.kind for note in History.current.notes["start"])
                 if _has_queue_limit():  # any run may, and a slot is kept for a while for one that is called
                     starts = len(History.current.notes["start"])
