@@ -99,6 +99,7 @@ def app_of() -> App:
         )
         made.on_end = partial(_announce_end, task, made)
         made.around_thread = _with_fresh_connections
+        made.after_failed_step = _close_broken_connections
     if not app.tasks:
         raise ImproperlyConfigured(
             "no installed application has a module `tasks` with a task for flowfabric.django.Backend"
@@ -163,6 +164,14 @@ def _with_fresh_connections(function: Callable[[], Any]) -> Any:
         return function()
     finally:
         close_old_connections()
+
+
+def _close_broken_connections() -> None:
+    """Give the next try a new connection. A sound one stays: the task may have a cursor or a transaction open."""
+    for each in connections.all(initialized_only=True):
+        is_suspect = each.errors_occurred and each.connection is not None and not each.in_atomic_block
+        if is_suspect and not each.is_usable():
+            each.close()
 
 
 def _runner(task: Task) -> Callable[..., Any]:

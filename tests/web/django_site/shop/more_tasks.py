@@ -53,6 +53,22 @@ async def outlasts_its_connections() -> None:
         await flowfabric.current_context().step(str(number), query)
 
 
+@task(retries=0)
+def tries_again() -> None:
+    """A step's second try has a new connection if the first has lost its own. A sound one stays, with its cursors."""
+    tries = flowfabric.current_context().using(retries=1, backoff=0)
+    seen = []
+
+    def query(statement: str) -> None:
+        with connection.cursor() as cursor:
+            seen.append(connection.connection)
+            cursor.execute(statement if len(seen) % 2 else "SELECT 1")
+
+    tries.step("lost", query, "SELECT pg_terminate_backend(pg_backend_pid())")
+    tries.step("refused", query, "SELECT 1 / 0")
+    assert seen[0] is not seen[1] is seen[2] is seen[3]
+
+
 @task(schedule="0 6 1 1 *", timezone="Europe/Berlin")
 def greet() -> None:
     """Wish a happy new year."""

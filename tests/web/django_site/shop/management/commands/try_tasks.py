@@ -75,9 +75,8 @@ class Command(BaseCommand):
 
     def share_connections(self) -> None:
         """Requests share one client of the store. Tasks do not disturb each other's connections to the database."""
-        results = [
-            ended(each, each.enqueue().id) for each in (tasks.reads_on, tasks.outlasts_its_connections)
-        ]
+        users = (tasks.reads_on, tasks.outlasts_its_connections, tasks.tries_again)
+        results = [ended(each, each.enqueue().id) for each in users]
         assert not any(each.errors for each in results), [
             error.traceback[-90:] for each in results for error in each.errors
         ]
