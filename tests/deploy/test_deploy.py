@@ -88,6 +88,14 @@ def test_expressions_ask_for_what_there_is(file: str) -> None:
             assert {label.strip() for label in grouping.split(",")} <= all_labels, expression
 
 
+def test_the_dashboard_shows_the_present_of_its_own_jobs() -> None:
+    """Over a range, a tile keeps the last value of a series that has ended; `.*` adds every other program's memory."""
+    dashboard = json.loads((DEPLOY / "grafana/flowfabric.json").read_text(encoding="utf-8"))
+    tiles = [panel for panel in dashboard["panels"] if panel["type"] == "stat"]
+    assert tiles and all(target.get("instant") for tile in tiles for target in tile["targets"])
+    assert not any("allValue" in variable for variable in dashboard["templating"]["list"])
+
+
 def test_the_time_of_operations_leaves_out_all_waits() -> None:
     (left_out,) = re.findall(
         r'op!~\\"(.*?)\\"', (DEPLOY / "grafana/flowfabric.json").read_text(encoding="utf-8")
