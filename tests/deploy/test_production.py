@@ -94,6 +94,15 @@ def test_each_process_starts_as_described(process: Process, tmp_path: Path) -> N
         assert process.stops_within_s >= sum(WORKER_STOPS_S)
 
 
+@pytest.mark.parametrize("unit", ["flowfabric.service", "flowfabric-worker@.service"])
+def test_a_unit_is_installed_on_a_new_machine_and_outlasts_a_reload(unit: str) -> None:
+    """The folder of its token is made with it. For systemd, an end by SIGHUP is no failure."""
+    text = (DEPLOY / "systemd" / unit).read_text()
+    (token,) = re.findall(r"TOKEN_FILE=(\S+)", text)
+    assert re.search(rf"^# +install -D .* {token}$", text, re.MULTILINE)
+    assert "Restart=always" in text.splitlines()
+
+
 def test_the_secrets_of_kubernetes_serve_both_sides(tmp_path: Path) -> None:
     """A server's file lists all tokens, and a worker's holds one secret."""
     texts = [(DEPLOY / "kubernetes" / name).read_text() for name in ("flowfabric.yaml", "monitoring.yaml")]
