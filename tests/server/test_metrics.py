@@ -132,6 +132,21 @@ async def test_hits_of_limits(site: Site, monkeypatch: pytest.MonkeyPatch) -> No
         assert value_of(after, name, **labels) == value_of(before, name, **labels) + more
 
 
+async def test_rare_events_have_a_series_before_they_happen(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Prometheus sees no increase in a first sample, such as that of all the leases of a killed worker."""
+    monkeypatch.setattr(metrics, "_lanes", set[str]())
+    await site.post("/v1/executions", {"kind": "k", "lane": "at-work"})
+    claim = {"worker_instance": "w-1", "lanes": ["at-work"], "lease_ttl_ms": 60_000}
+    assert (await site.post("/v1/workers/w/claim", claim)).json["leases"]
+    metrics.attempt_ended("was-at-work", "ok")
+    samples = await scrape(site, ("ff_attempt", "ff_quota", "ff_limit"))
+    for lane in ("at-work", "was-at-work"):
+        assert ({"lane": lane, "outcome": "lost"}, 0) in samples["ff_attempt_outcome_total"]
+    assert len(samples["ff_quota_hit_total"]) == len(samples["ff_limit_missing_total"]) == 2
+
+
 async def test_labels_are_bounded(site: Site) -> None:
     """Paths and methods that callers make up share one label."""
     for number in range(20):

@@ -105,6 +105,9 @@ class Survey:
                 workers = [await self._workers(namespace) for namespace in sorted(self._namespaces)]
                 if not self._only and not any(each.by_state["alive"] for each in workers):
                     await self._find_namespaces({each.state for each in executions})
+            for each in executions:
+                if each.state == PublicState.ACTIVE.value:
+                    metrics.expect_attempts(each.lane)
             self._gauges.replace(is_up=True, is_writable=is_writable, executions=executions, workers=workers)
         except Exception as error:  # whatever a store raises, the other metrics are still worth having
             self._gauges.replace(is_up=is_up, is_writable=is_writable)

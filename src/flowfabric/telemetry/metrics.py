@@ -71,6 +71,13 @@ LIMITS_MISSING: Final = _counter(
 )
 SHUTDOWN_TIMEOUTS: Final = _counter("ff_shutdown_timeout", "Shutdown steps that overran their grace.")
 
+# Prometheus sees no increase in the first sample of a series, so those of rare events begin at 0.
+QUOTA_HITS.labels("concurrency")
+QUOTA_HITS.labels("rate")
+LIMITS_MISSING.labels("quota")
+LIMITS_MISSING.labels("budget")
+_OUTCOMES: Final = ("ok", "error", "timeout", "cancelled", "lost", "retry")
+
 _lanes: set[str] = set()
 _dimensions: set[str] = set()
 
@@ -149,9 +156,19 @@ def lease_renewed(outcome: str) -> None:
     _series(RENEWALS, outcome).inc()
 
 
+@cache
+def _attempts(label: str) -> dict[str, Counter]:
+    return {outcome: ATTEMPTS.labels(label, outcome) for outcome in _OUTCOMES}
+
+
+def expect_attempts(lane: str) -> None:
+    """Begin the series of a lane at 0: this process may be the one that finds its leases lost."""
+    _attempts(lane_label(lane))
+
+
 def attempt_ended(lane: str, outcome: str) -> None:
-    """Count an attempt: `ok`, `error`, `timeout`, `cancelled`, `lost` or `retry`."""
-    _series(ATTEMPTS, lane_label(lane), outcome).inc()
+    """Count an attempt by one of `_OUTCOMES`."""
+    _attempts(lane_label(lane))[outcome].inc()
 
 
 def attempt_failed(lane: str, *, is_timeout: bool, is_final: bool) -> None:
