@@ -12,7 +12,7 @@ import pytest
 from flowfabric import Unavailable
 from flowfabric.payloads import bucket
 from flowfabric.payloads.storage import one
-from tests.payloads.conftest import at_s3
+from tests.payloads.conftest import KEYS, at_s3
 from tests.proxy import proxied
 
 DATA = random.Random(1).randbytes(1_000_000)
@@ -54,6 +54,24 @@ async def test_a_refusal_says_its_reason(s3, monkeypatch):
     at_s3(s3, monkeypatch)
     with pytest.raises(Unavailable, match="NoSuchBucket"):
         await bucket.Bucket("s3://other").write("run/value", one(b"1"), 1)
+
+
+@pytest.mark.parametrize(
+    "mistake", [{"AWS_ENDPOINT_URL": "127.0.0.1:1"}, {"AWS_ACCESS_KEY_ID": "test\n"}], ids=["endpoint", "key"]
+)
+async def test_settings_that_make_no_request_fail_no_run(mistake, monkeypatch):
+    """The library panics before it connects; workers wait only for what is `Unavailable`."""
+    for name, value in {**KEYS, "AWS_ENDPOINT_URL": "http://127.0.0.1:1", **mistake}.items():
+        monkeypatch.setenv(name, value)
+    storage = bucket.Bucket("s3://payloads")
+    for call in (
+        lambda: storage.write("run/value", one(b"1"), 1),
+        lambda: anext(storage.read("run/value")),
+        lambda: storage.files("run"),
+        lambda: storage.remove("run/value"),
+    ):
+        with pytest.raises(Unavailable, match="no request can be made"):
+            await call()
 
 
 FORKING = """

@@ -7,7 +7,7 @@ import re
 from collections.abc import AsyncIterable, AsyncIterator
 from datetime import timedelta
 from functools import cache
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from flowfabric.contract.errors import FlowFabricError, Misuse, Unavailable
 from flowfabric.payloads.storage import PIECE_BYTES, in_pieces
@@ -87,9 +87,7 @@ class Bucket:
         except Exception as error:
             if failed:
                 raise failed[0] from None
-            if isinstance(error, self._error | OSError):
-                raise self._unavailable(error) from error
-            raise
+            self._fail(error)
 
     async def read(self, path: str) -> AsyncIterator[bytes | memoryview]:
         """Yield a value in pieces. Raises: `FileNotFoundError`.
@@ -108,9 +106,9 @@ class Bucket:
                 return
             except FileNotFoundError:
                 raise
-            except (self._error, OSError) as error:
+            except Exception as error:
                 if offset == begun_at or version is None:
-                    raise self._unavailable(error) from error
+                    self._fail(error)
             options = {"range": {"offset": offset}, "if_match": version}
 
     async def folders(self) -> AsyncIterator[str]:
@@ -131,21 +129,27 @@ class Bucket:
                 await self._library.delete_async(self._store, paths)
         except FileNotFoundError:
             return
-        except (self._error, OSError) as error:
-            raise self._unavailable(error) from error
+        except Exception as error:
+            self._fail(error)
 
     async def _list(self, prefix: str | None) -> Any:
         try:
             return await self._library.list_with_delimiter_async(self._store, prefix)
-        except (self._error, OSError) as error:
-            raise self._unavailable(error) from error
+        except Exception as error:
+            self._fail(error)
 
-    def _unavailable(self, error: Exception) -> Unavailable:
-        # A wrong key, a missing right and a wrong clock all have the status 403: only the answer tells them apart.
-        code = f"{found[1]}: " if (found := _CODE.search(str(error))) else ""
-        return Unavailable(
-            f"large payloads are kept in {self._url}, which cannot be used now: {code}{_first_line(error)}"
-        )
+    def _fail(self, error: Exception) -> NoReturn:
+        """Raise an error of the library as `Unavailable`, and any other as it is."""
+        if type(error).__name__ == "RustPanic":  # it cannot be imported, and gives no reason
+            reason = "no request can be made: an endpoint may lack http:// or https://, or a key may end in a newline"
+        elif isinstance(error, self._error | OSError):
+            # A wrong key, a missing right and a wrong clock all have the status 403: only the answer tells them apart.
+            reason = (f"{found[1]}: " if (found := _CODE.search(str(error))) else "") + _first_line(error)
+        else:
+            raise error
+        raise Unavailable(
+            f"large payloads are kept in {self._url}, which cannot be used now: {reason}"
+        ) from error
 
 
 def _first_line(error: Exception) -> str:
