@@ -13,6 +13,7 @@ import pytest
 
 import flowfabric
 from flowfabric import App, Context, File
+from flowfabric.cli.exits import next_step
 from flowfabric.contract.errors import Corrupt, IdempotencyConflict, OutcomeUnknown, Unavailable
 from flowfabric.contract.execution import ExecutionReadContext, ExecutionReadResult, ResultCompleted
 from flowfabric.contract.flow import FlowCall, FlowMember
@@ -226,8 +227,11 @@ async def test_a_folder_that_is_not_mounted_is_named(folder: Path, tmp_path: Pat
     """Nothing is written in its place, which other programs would not see."""
     folder.rmdir()
     async with flowfabric.connect(f"sqlite:///{tmp_path / 'store.db'}") as ff:
-        with pytest.raises(Unavailable, match=f"kept in {folder}, which cannot be used now: .* mount it"):
+        with pytest.raises(
+            Unavailable, match=f"kept in {folder}, which cannot be used now: .* mount it"
+        ) as raised:
             await ff.submit("measured", film="x" * SIZE)
+        assert "FLOWFABRIC_PAYLOADS" in next_step(raised.value)
         assert not folder.exists()
         folder.mkdir()
         assert await (await ff.submit("measured", film="x" * SIZE)).input() == {"film": "x" * SIZE}

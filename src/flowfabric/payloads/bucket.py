@@ -9,8 +9,8 @@ from datetime import timedelta
 from functools import cache
 from typing import Any, Final, NoReturn
 
-from flowfabric.contract.errors import FlowFabricError, Misuse, Unavailable
-from flowfabric.payloads.storage import PIECE_BYTES, in_pieces
+from flowfabric.contract.errors import FlowFabricError, Misuse
+from flowfabric.payloads.storage import PIECE_BYTES, in_pieces, unusable
 
 RETRIED_FOR: Final = timedelta(seconds=10)
 UPLOADS: Final = 4
@@ -147,9 +147,7 @@ class Bucket:
             reason = (f"{found[1]}: " if (found := _CODE.search(str(error))) else "") + _first_line(error)
         else:
             raise error
-        raise Unavailable(
-            f"large payloads are kept in {self._url}, which cannot be used now: {reason}"
-        ) from error
+        raise unusable(self._url, reason) from error
 
 
 def _first_line(error: Exception) -> str:

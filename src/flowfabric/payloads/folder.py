@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import IO, TypeVar
 
 from flowfabric.backends.copies import sync_path
-from flowfabric.contract.errors import Misuse, Unavailable
+from flowfabric.contract.errors import Misuse
 from flowfabric.contract.ids import mint_uuid
-from flowfabric.payloads.storage import PIECE_BYTES
+from flowfabric.payloads.storage import PIECE_BYTES, unusable
 
 T = TypeVar("T")
 
@@ -129,9 +129,7 @@ class Folder:
         except _MissingValue as error:
             raise FileNotFoundError(*error.args) from error
         except OSError as error:
-            raise Unavailable(
-                f"large payloads are kept in {self._root}, which cannot be used now: {error.strerror or error}"
-            ) from error
+            raise unusable(self._root, error.strerror or error) from error
 
 
 class _MissingValue(Exception):

@@ -9,7 +9,7 @@ import re
 from collections.abc import AsyncIterable, AsyncIterator
 from typing import Final, Protocol
 
-from flowfabric.contract.errors import Corrupt
+from flowfabric.contract.errors import Corrupt, Unavailable
 from flowfabric.contract.ids import ExecutionId, parse_execution_id
 
 PIECE_BYTES: Final = 8 * 1024 * 1024
@@ -80,3 +80,11 @@ async def one(data: bytes | memoryview) -> AsyncIterator[memoryview]:
     view = memoryview(data)
     for start in range(0, len(view), PIECE_BYTES):
         yield view[start : start + PIECE_BYTES]
+
+
+def unusable(place: object, reason: object) -> Unavailable:
+    """Return the error for a folder or bucket that does not serve."""
+    return Unavailable(
+        f"large payloads are kept in {place}, which cannot be used now: {reason}",
+        next="check FLOWFABRIC_PAYLOADS, and that this process can reach and use that place",
+    )
