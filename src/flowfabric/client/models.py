@@ -51,7 +51,8 @@ def fields_of(value: Any) -> Mapping[str, Any] | None:
     """Return the fields of an object that has declared some."""
     kind: Any = value.__class__
     if as_model(kind) is not None:
-        return {name: getattr(value, name) for name in kind.model_fields} | (value.model_extra or {})
+        # LiteLLM's models delete fields that are None.
+        return {name: getattr(value, name, None) for name in kind.model_fields} | (value.model_extra or {})
     if dataclasses.is_dataclass(kind):
         names = [field.name for field in dataclasses.fields(kind)]
     elif hasattr(kind, "__struct_fields__"):
@@ -216,15 +217,19 @@ def _may_have_written(annotation: Any, value: Any) -> bool:
 def write(model: Model, *, whole: bool) -> bytes:
     """Write a model as JSON.
 
+    pydantic's warnings are off: they quote values, and as errors they would lose a result. A field of another type
+    than its annotation is written as it is, and checked by its reader.
+
     Raises: ValueError when it has no JSON form; with `whole`, also naming a field of which something would be missing.
     """
     try:
-        text = model.model_dump_json(by_alias=True)
+        text = model.model_dump_json(by_alias=True, warnings=False)
     except ValueError as error:
+        is_of_bytes = "utf-8" in str(error) and "surrogates" not in str(error)
         hint = ': for bytes, set ser_json_bytes and val_json_bytes to "base64" in its model_config'
-        raise ValueError(f"{type(model).__name__}: {error}{hint if 'utf-8' in str(error) else ''}") from error
+        raise ValueError(f"{type(model).__name__}: {error}{hint if is_of_bytes else ''}") from error
     if "null" in text and model.model_config.get("ser_json_inf_nan") != "strings":
-        payloads.check_finite(model.model_dump(mode="json"))
+        payloads.check_finite(model.model_dump(mode="json", warnings=False))
     if whole and _MASK in text:
         _check_secrets(model)
     if whole and any(kind.__subclasses__() for kind in _models_in(type(model))):
@@ -276,8 +281,10 @@ def written_fields(model: Any) -> dict[str, Any]:
 
 
 def _check_secrets(model: Model) -> None:
-    plain = model.model_dump(mode="json", by_alias=True)
-    for path, shown, value in _both(plain, model.model_dump(by_alias=True), type(model).__name__):
+    plain, objects = (
+        model.model_dump(mode=mode, by_alias=True, warnings=False) for mode in ("json", "python")
+    )
+    for path, shown, value in _both(plain, objects, type(model).__name__):
         if shown == _MASK and hasattr(value, "get_secret_value"):
             raise ValueError(
                 f"`{path}` is a secret, and would arrive as asterisks: pass a name under which the worker finds it. Or "
@@ -297,7 +304,9 @@ def _check_subclasses(model: Model, text: str) -> None:
         msgspec.json.decode(text), msgspec.json.decode(whole), type(model).__name__
     ):
         if isinstance(written, dict) and isinstance(value, dict):
-            missing = sorted(cast("dict[str, Any]", value).keys() - cast("dict[str, Any]", written).keys())
+            # Serializers leave out fields that are None, as that of LiteLLM's responses does.
+            fields = cast("dict[str, Any]", value).items()
+            missing = sorted(name for name, part in fields if name not in written and part is not None)
             if missing:
                 raise ValueError(
                     f"`{path}` is of a subclass, and its field {missing[0]} would be missing: annotate `{path}` with "
