@@ -259,7 +259,7 @@ def _with_inner_types(value: Any) -> Any:
 
 def _stand_in_for(model: BaseModel) -> object:
     """Return what the serializer writes as this model, with the arguments that make it again."""
-    kind, arguments = type(model), model.model_dump()
+    kind, arguments = type(model), model.model_dump(warnings=False)
     for name, field in kind.model_fields.items():
         if name not in arguments:
             continue

@@ -10,6 +10,7 @@ import pytest
 from langchain_core.documents import Document
 from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.types import Command, Send
+from openai.types.chat import ChatCompletionMessage
 from pydantic import BaseModel, Field, PlainSerializer, PlainValidator
 
 from flowfabric import App, Context
@@ -53,6 +54,7 @@ VALUES = {
     "command": Command(update={"messages": [FOUND]}, goto=[Send("read", FOUND)]),
     "parsed": {"messages": [AIMessage("", additional_kwargs={"parsed": Invoice(allLines=[LINE])})]},
     "alias": {"line": LINE},
+    "not validated": {"message": ChatCompletionMessage.construct(role="assistant", content=["sun"])},
     "own form": {"heir": Heir(share="1/3")},
 }
 
