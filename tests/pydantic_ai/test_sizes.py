@@ -6,7 +6,7 @@ from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel
 
-from flowfabric import App, Context, connect
+from flowfabric import App, Context, TaskFailed, connect
 from flowfabric.pydantic_ai import FlowFabricDurability
 from flowfabric.worker import Worker
 from tests.payloads.conftest import keys  # noqa: F401 -- a fixture
@@ -17,7 +17,11 @@ case = {}
 
 def answer(messages, info) -> ModelResponse:
     case["requests"] += 1
-    parts = [case["call"]] if len(messages) == 1 else [TextPart(str(messages[-1].parts[0].content))]
+    parts = (
+        [case["call"]]
+        if len(messages) < 2 * case["turns"]
+        else [TextPart(str(messages[-1].parts[0].content))]
+    )
     return ModelResponse(parts=parts)
 
 
@@ -44,19 +48,35 @@ async def write(ctx: Context) -> str:
 
 @pytest.fixture
 def flowfabric_app() -> App:
-    case.update(requests=0, calls=0, prompt="go")
+    case.update(requests=0, calls=0, prompt="go", turns=1)
     return app
 
 
 @pytest.mark.parametrize(
     ("prompt", "size", "call_id"),
-    [("x" * 3_000_000, 1, "a"), ("half \ud83d", 1, "a"), ("go", 600_000, "a"), ("go", 1, "é" * 3_000)],
-    ids=["long prompt", "surrogate", "long arguments", "long id"],
+    [
+        ("x" * 3_000_000, 1, "a"),
+        ("half \ud83d", 1, "a"),
+        ("go", 600_000, "a"),
+        ("go", 1, "é" * 3_000),
+        ("go", 1, "a\0"),
+    ],
+    ids=["long prompt", "surrogate", "long arguments", "long id", "NUL in id"],
 )
 def test_each_request_and_call_is_made_once(ff, prompt, size, call_id) -> None:
     case.update(prompt=prompt, call=ToolCallPart("count", {"text": "x" * size}, tool_call_id=call_id))
     assert ff.submit(write).result() == str(size)
     assert (case["requests"], case["calls"]) == (2, 1)
+
+
+def test_an_id_that_fills_the_name_may_come_again(ff) -> None:
+    """The first name stays as it is: runs under way have it."""
+    name = "writer: count ".ljust(512, "x")
+    case.update(turns=2, call=ToolCallPart("count", {"text": "x"}, tool_call_id=name.split()[-1]))
+    run = ff.submit(write)
+    assert run.result() == "1"
+    assert (case["requests"], case["calls"]) == (3, 2)
+    assert name in [step.name for step in run.steps()]
 
 
 @pytest.mark.parametrize(
@@ -95,3 +115,26 @@ async def test_an_event_too_large_for_a_frame_is_left_out(size, is_encrypted, re
         run = await client.submit(read)
         assert await run.result() == "read"
         assert sum(["omitted_bytes" in frame.value async for frame in run.stream()]) == 1
+
+
+async def stream_half(messages, info):
+    case["requests"] += 1
+    yield "half \ud83d"
+
+
+halving = Agent(
+    FunctionModel(stream_function=stream_half),
+    name="halver",
+    capabilities=[FlowFabricDurability(stream=True)],
+)
+
+
+@app.task(retries=1)
+async def halve(ctx: Context) -> str:
+    return (await halving.run("go")).output
+
+
+def test_an_event_without_a_json_form_is_not_paid_again(ff) -> None:
+    with pytest.raises(TaskFailed, match=r"step_encode_error.*surrogates"):
+        ff.submit(halve).result()
+    assert case["requests"] == 1

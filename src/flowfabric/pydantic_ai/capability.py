@@ -227,7 +227,12 @@ async def _write(run: RunContext[Any], happening: AsyncIterable[AgentStreamEvent
         ctx = current_context()
         if not isinstance(ctx, Context):
             continue
-        frame = events().dump_json(event)
+        try:
+            frame = events().dump_json(event)
+        except ValueError as error:  # as for a lone surrogate; a retry would pay for the request again
+            raise PermanentError(
+                f"an event cannot be streamed: {error}", category="step_encode_error"
+            ) from error
         if len(frame) > frame_bytes_max():
             call = getattr(event, "tool_call_id", None)
             frame = msgspec.json.encode(

@@ -138,8 +138,9 @@ class Units(JournalCallableOperationBackend[None]):
             await spend(cost := cost_of_recorded(response_in(recorded), messages))
             return encode_request(recorded, messages, cost) if is_request else recorded
 
+        numbered = next_name(_fit(self._name_of(ctx, operation_id, name, cache_key)))
         try:
-            found = await ctx.step(next_name(_fit(self._name_of(ctx, operation_id, name, cache_key))), unit)
+            found = await ctx.step(_fit(numbered), unit)
         except StepFailed as failed:
             reraise(failed)
         return found["recorded"] if is_request else found
@@ -163,7 +164,8 @@ class Units(JournalCallableOperationBackend[None]):
 
 
 def _fit(name: str) -> str:
-    """Shorten a name that no step can have: some providers put a long signature into the id of a tool's call."""
+    """Change a name that no step can have: ids of tool calls may hold a long signature, or any character."""
+    name = name.replace("\0", "\\0")
     is_short = len(name.encode()) <= limits.WAITPOINT_KEY_BYTES_MAX
     return name if is_short else f"{name[:80]} {short_name(name)}"
 
