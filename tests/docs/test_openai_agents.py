@@ -39,6 +39,9 @@ LAST = [{"id": "m", "type": "message", "role": "assistant", "status": "completed
 class Script(Model):
     """Asks for the weather in two cities at once, then says what it was told."""
 
+    def __init__(self, id_prefix: str = "") -> None:
+        self.id_prefix = id_prefix
+
     async def get_response(self, system_instructions: Any, input: Any, *_: Any, **__: Any) -> ModelResponse:  # noqa: A002 -- the SDK's name
         told = [each["output"] for each in input if isinstance(each, dict) and "output" in each]
         asked["again" if told else "first"] += 1
@@ -50,7 +53,10 @@ class Script(Model):
             return ModelResponse(output=[message], usage=Usage(), response_id=None)
         calls = [
             ResponseFunctionToolCall(
-                type="function_call", call_id=city, name="weather", arguments=f'{{"city": "{city}"}}'
+                type="function_call",
+                call_id=self.id_prefix + city,
+                name="weather",
+                arguments=f'{{"city": "{city}"}}',
             )
             for city in ("Rome", "Oslo")
         ]
@@ -76,7 +82,14 @@ def page() -> dict[str, Any]:
         await ctx.sleep("start again", 1)
         return result.final_output
 
-    return names | {"answers": answers}
+    @names["app"].task
+    async def twice(ctx: Context) -> list[str]:
+        config = RunConfig(model_provider=names["DurableModels"]())
+        results = [await Runner.run(names["reporter"], "weather?", run_config=config) for _ in range(2)]
+        await ctx.sleep("start again", 1)
+        return [result.final_output for result in results]
+
+    return names | {"answers": answers, "twice": twice}
 
 
 @pytest.fixture
@@ -96,7 +109,25 @@ async def test_nothing_is_asked_twice(page: dict[str, Any], ff, monkeypatch: pyt
     assert asked == {"first": 1, "again": 2}
 
 
-@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")  # of the action that the types do not list
+@pytest.mark.parametrize("call_id", ["call_0", "a\0", "x" * 600], ids=["usual", "NUL", "long"])
+async def test_any_id_may_come_in_two_conversations(page, ff, monkeypatch, call_id) -> None:
+    asked.clear()
+    monkeypatch.setattr(page["MultiProvider"], "get_model", lambda *_: Script(call_id))
+    assert await (await ff.submit(page["twice"])).result() == ["sun in Oslo; sun in Rome"] * 2
+    assert asked == {"first": 2, "again": 2}
+
+
+async def test_an_unlisted_item_is_stored_without_a_warning(page, ff, monkeypatch) -> None:
+    item = {"id": "s", "type": "web_search_call", "status": "completed", "action": {"type": "new"}}
+    serve = Mock(return_value=httpx2.Response(200, json={"id": "1", "output": [item, *LAST]}))
+    http = httpx2.AsyncClient(transport=httpx2.MockTransport(serve))
+    async with AsyncOpenAI(api_key="none", http_client=http) as client:
+        monkeypatch.setattr(page["MultiProvider"], "get_model", lambda *_: OpenAIResponsesModel("m", client))
+        assert await (await ff.submit(page["report"], prompt="weather?")).result() == "sun"
+    assert serve.call_count == 1
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")  # the SDK's, when it sends the action back
 async def test_the_items_of_an_answer_are_sent_back_as_they_came(page, ff, monkeypatch) -> None:
     items = [
         {"id": "s", "type": "web_search_call", "status": "completed", "action": {"type": "new"}},
