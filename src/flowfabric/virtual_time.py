@@ -1,7 +1,7 @@
 """An event loop whose time moves only when nothing is left to do, and what the rest asks of the loop it runs in.
 
 Tests run a store, its timers and a worker in one such loop. Its time goes on at once to the next timer, except while
-threads are at work: the store's hold it up. Other threads and child processes take the time that they really take.
+threads are at work: the store's hold it up. Other threads, child processes and polling take their real time.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ OUTSIDE_S: Final = 10.0
 """So long by the real clock a child process or a call of aiosqlite counts as work. Either may never end."""
 LOOK_EVERY_S: Final = 0.2
 """So often, by the real clock, a loop that waits for threads lets signal handlers run."""
+POLLING_ROUNDS: Final = 50_000
+"""A loop that is busy for more rounds in a row, without a change of the store, polls: its time goes by the real clock."""
 
 
 class NothingToDo(Exception):
@@ -72,6 +74,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._on_time = on_time
         self._storing = 0
         self._in_threads = 0
+        self.busy_rounds = 0
+        """Rounds since the loop was last ready to block, or the store was changed."""
+        self._polled_at = 0.0
         self._foreign_threads = _find_busy_threads_of_anyio(self)
         """Threads that are still at the work of an earlier loop."""
         self._outside: Final[dict[Callable[[], bool], float]] = {}
@@ -172,13 +177,23 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def _end_storing(self, _: object) -> None:
         self._storing -= 1
 
+    def _count_busy_round(self) -> None:
+        """Let a task that polls see its timer. AnyIO polls while a cancelled `asyncio.TaskGroup` cleans up."""
+        self.busy_rounds += 1
+        if self.busy_rounds >= POLLING_ROUNDS:
+            polled_at, self._polled_at = self._polled_at, time.monotonic()
+            if self.busy_rounds > POLLING_ROUNDS:
+                self.move_to(self._now + self._polled_at - polled_at)
+
     def _pass_time(self, timeout: float | None) -> list[Any]:
         """Begin a round without input. Time goes on if the loop would block."""
         if timeout is not None and timeout <= 0:
             # A rate limiter may wait for a rounding error, again and again: so each timer takes some time.
             if (timer := self.next_timer()) is not None and timer < self._now + RESOLUTION_S:
                 self.move_to(max(timer, math.nextafter(self._now, math.inf)))
+            self._count_busy_round()
             return []
+        self.busy_rounds = 0
         if self._storing > 0:
             return self._waits.wait(LOOK_EVERY_S)
         if self._in_threads > 0 or self._has_threads_of_anyio() or self._has_outside_work():
@@ -225,3 +240,9 @@ def note_work(future: asyncio.Future[Any], *, takes_time: bool) -> None:
     loop = future.get_loop()
     if isinstance(loop, VirtualLoop):
         loop.note_work(future, takes_time=takes_time)
+
+
+def note_change(loop: asyncio.AbstractEventLoop) -> None:
+    """Have a loop know that it is busy with the store, and does not only poll."""
+    if isinstance(loop, VirtualLoop):
+        loop.busy_rounds = 0

@@ -34,7 +34,7 @@ from flowfabric.backends.wakeups import Wake, Wakeups, hop
 from flowfabric.chance import CHANCE
 from flowfabric.contract.errors import FlowFabricError, Refused, Unavailable, own_copy
 from flowfabric.deadlines import drop_error, join
-from flowfabric.virtual_time import is_virtual, note_work
+from flowfabric.virtual_time import is_virtual, note_change, note_work
 
 T = TypeVar("T")
 
@@ -230,6 +230,7 @@ class Writer:
                 raise Unavailable("too many changes are waiting for the store: try again shortly")
             self._queue.put(job)
         if self._thread is None:
+            note_change(job.loop)
             job.loop.call_soon(self._serve_here)
         else:
             note_work(job.future, takes_time=False)
