@@ -15,6 +15,7 @@ from flowfabric.contract.lease import NO_KIND
 from flowfabric.contract.relations import UNDOES_TAG
 from flowfabric.contract.step import name_inside
 from flowfabric.contract.transient import TRANSIENT
+from flowfabric.contract.versions import version_of
 from flowfabric.payloads.settings import KEYS
 from flowfabric.worker.attempts import STOPPED
 from flowfabric.worker.leases import DRAINING, loss_reason
@@ -549,6 +550,11 @@ def check_versions(outcome: Outcome, history: History) -> None:
     ended = history.requested("lease.revoke", "execution.fail")
     revoked = {command.execution_id for command in ended if getattr(command, "fence", None) is None}
     revoked |= {note.run for note in history.notes["cannot_read"]}  # handed back for any other worker
+    # A worker has to hand back a lease that a failing store could not check, and may be killed first.
+    for call in history.called("lease.claim"):
+        is_killed = history.had("kill_worker", since=call.ended, until=call.ended + 3)
+        if call.is_ok and is_killed and version_of(call.command.worker_instance):
+            revoked |= {lease.execution_id for lease in call.reply.leases if lease.version is None}
     for note in history.notes["start"]:
         is_anywhere = note.kind != "special"  # the old version may have no worker with its capability
         if (
