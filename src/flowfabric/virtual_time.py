@@ -26,7 +26,7 @@ OUTSIDE_S: Final = 10.0
 LOOK_EVERY_S: Final = 0.2
 """So often, by the real clock, a loop that waits for threads lets signal handlers run."""
 POLLING_ROUNDS: Final = 50_000
-"""A loop that is busy for more rounds in a row, without a change of the store, polls: its time goes by the real clock."""
+"""A loop that is busy for more rounds in a row, without a change of the store, polls. It goes by real time."""
 
 
 class NothingToDo(Exception):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 import pytest
-from pydantic import BaseModel, Field, PrivateAttr
+from pydantic import BaseModel, Field, PrivateAttr, create_model
 
 from flowfabric import App, Context, SyncContext
 
@@ -51,6 +51,10 @@ def same_fields() -> Message:
     return Question("hello")
 
 
+def derived() -> Paid:
+    return create_model("Paid", __base__=Paid)(order=1)
+
+
 def after_excluded() -> tuple[Response, Message]:
     return excluded(), subclass()
 
@@ -82,7 +86,7 @@ WARNINGS = {
     same_fields: "`result` would lose its class",
     after_excluded: "`result[1].tokens` would be missing",
     member: "`result[1]` would arrive as Paid and not as Refunded",
-    **dict.fromkeys((excluded, private, converted, plain)),
+    **dict.fromkeys((derived, excluded, private, converted, plain)),
 }
 TASKS = {function: app.task(function) for function in WARNINGS}
 

@@ -6,6 +6,7 @@ JSON values arrive, and that is fine; where there is one, the value has to arriv
 
 from __future__ import annotations
 
+import sys
 import types
 import typing
 from collections.abc import Collection, Iterator, Mapping, Set
@@ -78,8 +79,14 @@ def _find_in_fields(given: Any, fields: Mapping[str, Any], arrived: Any, where: 
                 f"`{where}.{name}` is excluded from the JSON of {_name(given)}: pass it as another argument"
             )
     yield from _find_in_private(given, arrived, where)
-    if arrived.__class__ in given.__class__.__mro__[1:]:
+    if arrived.__class__ in given.__class__.__mro__[1:] and not _is_made_for(given, arrived):
         yield MinorLoss(f"`{where}` would lose its class, {remedy}")
+
+
+def _is_made_for(given: object, arrived: object) -> bool:
+    """Say whether a library has derived a class under its base's name, as instructor does. Code cannot name it."""
+    module = sys.modules.get(type(given).__module__)
+    return _name(given) == _name(arrived) and getattr(module, _name(given), None) is not type(given)
 
 
 def _find_in_private(given: Any, arrived: Any, where: str) -> Iterator[str]:
