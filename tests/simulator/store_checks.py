@@ -74,6 +74,9 @@ async def _check_options(cluster: Any, history: History) -> None:
     is_by_hand = any(
         each.quota_id == "kind:capped" for each in history.requested("quota.change", "quota.delete")
     )
+    may_be_lost = (
+        sum(each.name == "failover" for each in history.faults) > 1
+    )  # a worker sends its limits twice
     for _ in range(OPTIONS_WITHIN_S // 5):
         retired = {
             each.version
@@ -98,6 +101,7 @@ async def _check_options(cluster: Any, history: History) -> None:
                 found = (await backend.worker.read_task(TaskRead(kind="capped"))).policy
                 if found == wanted and (
                     is_by_hand
+                    or may_be_lost
                     or (await backend.quota.describe(QuotaById(quota_id="kind:capped"))).max_running
                     == wanted.quota.max_running
                 ):
