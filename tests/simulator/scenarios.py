@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import random
-import re
 from collections.abc import Iterable
 
 from tests.simulator import (
@@ -58,18 +57,18 @@ def _with_deadlines(seed: str, events: list[Event]) -> list[Event]:
     def fix(item: Item) -> Item:
         if item.get("do") == "within" and chance.random() < 0.5:
             item["counts_from"] = chance.choice(["start", "attempt"])
-        elif item.get("do") == "within" and scopes.random() < 0.5 and not _cleans_up_in_a_group(item):
+        elif item.get("do") == "within" and scopes.random() < 0.5 and not _has_group(item):
             item["by_anyio"] = 1
         return item
 
     return json.loads(json.dumps(events), object_hook=fix)
 
 
-def _cleans_up_in_a_group(item: Item) -> bool:
-    """AnyIO polls while a cancelled `asyncio.TaskGroup` cleans up, and the simulated time would stand still."""
-    kinds = set(re.findall(r'"do": "(\w+)"', json.dumps(item)))
-    groups, cleanups = {"group", "pool", "handshake", "pipeline"}, {"finally", "generate", "shield", "tidy"}
-    return bool(kinds & groups and kinds & cleanups)
+def _has_group(item: Item) -> bool:
+    """AnyIO polls while a cancelled `asyncio.TaskGroup` waits for a branch, so simulated time would stand still."""
+    return item["do"] in ("group", "pool", "handshake", "pipeline") or any(
+        map(_has_group, item.get("items", ()))
+    )
 
 
 def _offbeat(chance: random.Random, event: Event) -> Event:
