@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -87,6 +88,39 @@ async def test_servers_are_waited_for_and_files_are_not(monkeypatch: pytest.Monk
     errors += [Unavailable("no such folder")]
     with pytest.raises(Unavailable):
         await away.when_there("sqlite:///x/y.db", opening)
+
+
+async def test_tokens_are_replaced_during_the_wait(tmp_path: Path, unused_tcp_port: int) -> None:
+    """A reload does not end the server, and a token that was removed meanwhile is refused."""
+    tokens, url = tmp_path / "tokens", f"http://127.0.0.1:{unused_tcp_port}"
+    tokens.touch(mode=0o600)
+    tokens.write_text("the-token-that-has-leaked")
+    with single_node(tmp_path / "store") as node:
+        node.stop()
+        process = subprocess.Popen(
+            [sys.executable, "-m", "flowfabric", "serve", "--store", node.url, "--token-file", tokens],
+            env=environment({"FF_LISTEN_ADDR": f"127.0.0.1:{unused_tcp_port}"}),
+        )
+        try:
+            async with aiohttp.ClientSession() as session:
+                await answered(session, f"{url}/livez", 200)
+                tokens.write_text("the-token-that-replaces-it")
+                process.send_signal(signal.SIGHUP)
+                node.start()
+                await answered(session, f"{url}/readyz", 200)
+                for token, status in (
+                    ("the-token-that-has-leaked", 401),
+                    ("the-token-that-replaces-it", 200),
+                ):
+                    headers = {"authorization": f"Bearer {token}"}
+                    async with session.get(f"{url}/v1/executions", headers=headers) as reply:
+                        assert reply.status == status
+                process.send_signal(signal.SIGHUP)
+                await answered(session, f"{url}/readyz", 200)
+        finally:
+            process.terminate()
+            code = process.wait(20)
+        assert code == 0
 
 
 async def test_a_waiting_server_can_be_stopped(tmp_path: Path, unused_tcp_port: int) -> None:

@@ -123,7 +123,7 @@ ANYBODY: Final = Caller()
 
 
 class Tokens:
-    """The tokens that count now: those of a file are read again when it changes, or when somebody says so."""
+    """The tokens that count now: those of a file are read again when it changes, and on demand."""
 
     def __init__(
         self, entries: Sequence[str], file: Path | None, clock: Callable[[], float] = monotonic
@@ -131,8 +131,10 @@ class Tokens:
         self._file: Final = file and file.absolute()
         self._clock: Final = clock
         self._looked_at = clock()
-        self._seen = stamp_of(file) if file is not None else None
+        self._seen: tuple[int, ...] | None = None
         self._known = _by_digest(entries)
+        # The entries can be old: a server reads its settings before it waits for its store.
+        self.reload()
 
     def __bool__(self) -> bool:
         return bool(self._known)

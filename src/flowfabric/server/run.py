@@ -382,6 +382,10 @@ async def serve(settings: ServerSettings, on_ready: Callable[[str], Awaitable[No
     """
     export_traces()
     open_files.raise_limit()
+    if settings.token_file is not None:
+        # A reload ends no server that waits for its store. It reads the file when it begins to serve.
+        with suppress(NotImplementedError, RuntimeError, ValueError):
+            asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, lambda: None)
     opening = asyncio.create_task(when_there(settings.store, lambda: _open(settings)))
     bound: socket.socket | None = None
     try:

@@ -54,8 +54,8 @@ class Dialer:
 
     def __init__(self, address: Address) -> None:
         self._address: Address = _anchor_files(address)
-        self._tls: ssl.SSLContext | None = _tls_context(address.tls) if address.tls else None
         self._tls_seen = _look(address.tls)
+        self._tls: ssl.SSLContext | None = _tls_context(address.tls) if address.tls else None
         self._was_let_in = False
 
     async def dial(self, endpoint: Endpoint) -> tuple[Connection, Greeting]:
