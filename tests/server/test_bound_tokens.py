@@ -7,14 +7,21 @@ import hashlib
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+import aiohttp
 import pytest
 
+from flowfabric import backends
+from flowfabric.backends.clock import ManualClock
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.operations import OPERATIONS
+from flowfabric.engine.timers import run_due
 from flowfabric.server.access import Tokens
+from flowfabric.server.run import listening
 from flowfabric.server.setting_values import read_token_file, read_tokens
+from flowfabric.server.settings import ServerSettings
 from flowfabric.server.tokens import read_token
-from tests.server.conftest import Start
+from tests.server.conftest import MEMORY, Start
+from tests.server.served import FENCE, MISSING
 from tests.server.talking import Site
 
 SECRET = "s" * 20
@@ -80,6 +87,45 @@ async def test_what_is_of_others_does_not_exist(shared: Site) -> None:
     assert batch.json[0][1]["error"]["code"] == "execution_not_found"
     as_(shared, "b")
     assert (await shared.get(path)).status == 200
+
+
+@pytest.mark.parametrize("binding", ["namespace", "task"])
+async def test_an_id_that_is_used_again_belongs_to_its_new_run(binding: str) -> None:
+    """Retention frees an id. Whoever had the former run can neither read nor end the next, and its owner can."""
+    clock = ManualClock()
+    store = await backends.connect(MEMORY, clock=clock)
+    tokens = f"{SECRET}a {binding}=a,{SECRET}b {binding}=b"
+    settings = ServerSettings.load({}, listen="127.0.0.1:0", tokens=tokens)
+    path = f"/v1/executions/{MISSING}"
+    async with listening(store, settings) as (server, _), aiohttp.ClientSession() as session:
+        site = Site(server.url, store, session, server.application)
+        for owner, other in ("ab", "ba"):
+            as_(site, owner)
+            assert (await site.post("/v1/executions", {"kind": owner, "execution_id": MISSING})).status == 201
+            claimed = await site.post(
+                "/v1/workers/w/claim", {"worker_instance": "1", "lanes": ["default"], "kinds": [owner]}
+            )
+            held = {"fence": {name: claimed.json["leases"][0][name] for name in FENCE}}
+            as_(site, other)
+            assert (await site.get(f"{path}/describe")).status == 404
+            for way in ("cancel", "complete"):
+                assert (await site.post(f"{path}/{way}", {"source": "operator_override"})).status == 404
+            as_(site, owner)
+            for way in ("renew", "complete"):
+                assert (await site.post(f"{path}/{way}", held)).status == 200
+            clock.advance(8 * 86_400_000)
+            await run_due(store)
+    await store.close()
+
+
+@pytest.mark.parametrize(
+    ("kind", "code"), [("executions", "execution_not_found"), ("flows", "flow_not_found")]
+)
+async def test_what_is_of_others_is_answered_as_what_is_gone(shared: Site, kind: str, code: str) -> None:
+    flow = {"flow_kind": "f", "namespace": "beta", "members": [{"name": "a", "kind": "k"}]}
+    of_others = (await shared.post("/v1/flows", flow)).json["flow_id"]
+    as_(shared, "a")
+    assert [(await shared.get(f"/v1/{kind}/{each}")).code for each in (of_others, MISSING)] == [code, code]
 
 
 async def test_new_work_goes_to_the_tokens_namespace(shared: Site) -> None:

@@ -14,7 +14,7 @@ import msgspec
 
 from flowfabric.backends.recent import Recent
 from flowfabric.contract.backend import Stores
-from flowfabric.contract.errors import ExecutionNotFound, Forbidden, ScheduleNotFound
+from flowfabric.contract.errors import ExecutionNotFound, FlowNotFound, Forbidden, ScheduleNotFound
 from flowfabric.contract.execution import ExecutionCreateMany
 from flowfabric.contract.execution_lists import ExecutionCount, ExecutionList
 from flowfabric.contract.execution_reads import ExecutionReadInfo
@@ -23,6 +23,7 @@ from flowfabric.contract.ids import DEFAULT_NAMESPACE, ExecutionId, Lane, Namesp
 from flowfabric.contract.lane import LaneList, LanePage
 from flowfabric.contract.lease import NO_KIND
 from flowfabric.contract.manifest import Operation, Scope
+from flowfabric.contract.payloads import HeldCommand
 from flowfabric.contract.relations import CALL, FLOW_LANE, JOIN
 from flowfabric.contract.schedule import ScheduleDescribe, SchedulePublish, ScheduleSet
 from flowfabric.contract.worker import WorkerInfo, WorkerList, WorkerRegister
@@ -39,8 +40,6 @@ _LISTS: Final = {
     "worker.list": "workers",
 }
 """The fields of replies from which the entries of other tasks are left out."""
-_Place = tuple[str, str]
-"""Namespace and task of an execution; they never change."""
 
 
 class Fence:
@@ -49,12 +48,13 @@ class Fence:
     def __init__(self, stores: Stores) -> None:
         self._stores = stores
         self._count = Recent(stores.execution.count)
-        self._places: dict[ExecutionId, _Place] = {}
+        self._held: set[tuple[Bounds, ExecutionId]] = set()
+        """Runs that were within bounds. Retention frees an id for others, so this counts only with a lease."""
 
     async def keep(self, bounds: Bounds, operation: Operation, command: Any) -> Any:
         """Return the command as this token may give it.
 
-        Raises: `Forbidden`; `ExecutionNotFound` for what belongs to others.
+        Raises: `Forbidden`; `ExecutionNotFound` or `FlowNotFound` for what is gone or belongs to others.
         """
         if operation.scope is Scope.SIGNAL:
             return command
@@ -74,10 +74,17 @@ class Fence:
         ids = _ids_in(command)
         if not ids and "namespace" not in fields:
             raise Forbidden(f"{operation.name} concerns all namespaces, and this token is bound")
+        is_held = isinstance(command, HeldCommand)
         for execution_id in ids:
-            namespace, kind = await self._place(execution_id)
-            if not bounds.has_namespace(namespace) or not bounds.has_task(kind):
-                raise ExecutionNotFound
+            if is_held and (bounds, execution_id) in self._held:
+                continue
+            if not await self._reaches(bounds, execution_id):
+                is_flow = execution_id == getattr(command, "flow_id", None)
+                raise FlowNotFound(flow_id=execution_id) if is_flow else ExecutionNotFound
+            if is_held:
+                if len(self._held) >= REMEMBERED_MAX:
+                    self._held.clear()
+                self._held.add((bounds, execution_id))
         return command
 
     def trim(self, bounds: Bounds, operation: Operation, reply: Any) -> Any:
@@ -127,24 +134,24 @@ class Fence:
             if not bounds.has_task((await self._stores.schedule.describe(read)).kind):
                 raise _outside(bounds.tasks, "task")
 
-    async def _place(self, execution_id: ExecutionId) -> _Place:
-        found = self._places.get(execution_id)
-        if found is None:
-            try:
-                info = await self._stores.execution.read_info(ExecutionReadInfo(execution_id=execution_id))
-            except ExecutionNotFound:
-                flow = await self._stores.flow.describe(FlowDescribe(flow_id=execution_id))
-                return flow.namespace, flow.flow_kind
-            found = info.namespace, info.kind
-            if info.lane == FLOW_LANE and info.kind in (CALL, JOIN):
-                # The engine's own runs, such as that of a map, count as their caller or workflow.
-                if info.flow_id is None:
-                    return found  # not remembered: it may be half written
-                found = info.namespace, (await self._place(ExecutionId(info.flow_id)))[1]
-            if len(self._places) >= REMEMBERED_MAX:
-                self._places.clear()
-            self._places[execution_id] = found
-        return found
+    async def _reaches(self, bounds: Bounds, execution_id: ExecutionId) -> bool:
+        try:
+            namespace, kind = await self._place(execution_id)
+        except FlowNotFound:
+            return False
+        return bounds.has_namespace(namespace) and bounds.has_task(kind)
+
+    async def _place(self, execution_id: ExecutionId) -> tuple[str, str]:
+        """Return the namespace and task of an execution."""
+        try:
+            info = await self._stores.execution.read_info(ExecutionReadInfo(execution_id=execution_id))
+        except ExecutionNotFound:
+            flow = await self._stores.flow.describe(FlowDescribe(flow_id=execution_id))
+            return flow.namespace, flow.flow_kind
+        if info.lane == FLOW_LANE and info.kind in (CALL, JOIN) and info.flow_id is not None:
+            # The engine's own runs, such as that of a map, count as their caller or workflow.
+            return info.namespace, (await self._place(ExecutionId(info.flow_id)))[1]
+        return info.namespace, info.kind
 
 
 def namespace_of(bounds: Bounds) -> str:
