@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from flowfabric.contract.operations import OPERATIONS
 from flowfabric.server.access import FREE, FailedLogins
 from flowfabric.server.audit import is_audited
 from tests.server.conftest import Start
-from tests.server.talking import Site
+from tests.server.talking import Site, until
 
 SECRET = "s" * 20
 
@@ -73,6 +75,23 @@ async def test_what_is_forbidden_in_a_batch(site: Site) -> None:
     (found,) = await entries(site)
     assert (found["actor"], found["outcome"]) == ("rita", "forbidden")
     assert found["about"]["execution_id"] == execution_id
+
+
+async def test_a_change_whose_client_leaves_is_noted(site: Site) -> None:
+    """The workflow is cancelled before the wait for its members begins."""
+    members = [{"name": "a", "kind": "k"}]
+    flow = (await site.post("/v1/flows", {"flow_kind": "f", "members": members})).json["flow_id"]
+    await site.claim()
+    site.headers = {"authorization": f"Bearer {SECRET}o"}
+    body = {"cancellation_policy": "cancel_pending", "wait_ms": 30_000}
+    cancel = asyncio.create_task(site.post(f"/v1/flows/{flow}/cancel", body))
+    await until(lambda: site.application.load.waits == 1)
+    cancel.cancel()
+    await until(lambda: site.application.load.waits == 0)
+    await entries(site)
+    await site.application.audit.close()
+    told = [(each["actor"], each["operation"], each["outcome"]) for each in await entries(site)]
+    assert told == [("olga", "flow.cancel", "outcome_unknown")]
 
 
 async def test_reads_are_not_in_it(site: Site) -> None:

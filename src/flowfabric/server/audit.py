@@ -17,12 +17,12 @@ import msgspec
 
 from flowfabric.contract import ids
 from flowfabric.contract.audit import LOGIN, AuditEntry
-from flowfabric.contract.errors import FlowFabricError, Forbidden
+from flowfabric.contract.errors import FlowFabricError, Forbidden, OutcomeUnknown
 from flowfabric.contract.field_types import fields_of
 from flowfabric.contract.manifest import Kind, Operation, Scope
 from flowfabric.contract.payloads import Payload
 from flowfabric.server.access import Caller
-from flowfabric.server.requests import Headers, Scope as Request
+from flowfabric.server.requests import ClientGone, Headers, Scope as Request
 from flowfabric.telemetry import log
 
 _LOG: Final = log.get_logger("flowfabric.audit")
@@ -78,6 +78,9 @@ class Audit:
         except FlowFabricError as error:
             self._noted.add(error)
             await self._note(sender, operation.name, command, request, error.code)
+            raise
+        except ClientGone:
+            await self._note(sender, operation.name, command, request, OutcomeUnknown.code)
             raise
         await self._note(sender, operation.name, command, request)
         return reply
