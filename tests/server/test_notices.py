@@ -160,6 +160,23 @@ async def test_a_receiver_that_is_gone_is_left_alone(tmp_path: Path) -> None:
     await store.close()
 
 
+async def test_a_test_that_arrives_counts_for_every_server() -> None:
+    """Only one of them sends it. What arrived before the 410 does not count."""
+    clock = ManualClock()
+    store = await backends.connect("sqlite:///:memory:", clock=clock)
+    with receiver(200, 410, 410) as (address, told):
+        settings = ServerSettings.load({"FF_NOTICE_URL": address, "FF_NOTICE_SECRET": SECRET})
+        one, other = Notices(store, settings), Notices(store, settings)
+        for number, server in enumerate((one, one, other, other, one, other)):
+            clock.advance(1_000)
+            await tell(
+                store.execution, Notice(type="test" if number == 4 else "work.stuck", message=str(number))
+            )
+            await server.send()
+    await store.close()
+    assert [body["text"] for _, body in told] == ["0", "1", "2", "4", "5"]
+
+
 async def test_a_test_goes_to_the_address_that_is_set(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -29,6 +29,7 @@ from flowfabric.contract.errors import Misuse
 from flowfabric.contract.execution import ExecutionComplete, ExecutionDelay, ExecutionFail
 from flowfabric.contract.ids import WorkerId, WorkerInstance
 from flowfabric.contract.lease import Lease, LeaseClaim
+from flowfabric.contract.notice import NoticeList
 from flowfabric.contract.relations import NOTICE_LANE
 from flowfabric.contract.states import FailureClass
 from flowfabric.contract.transient import suppress_refusal
@@ -68,7 +69,7 @@ class Notices:
         self._instance = WorkerInstance(f"notices-{secrets.token_hex(4)}")
         self._quiet_until = 0.0
         """When the receiver takes notices again, by the event loop's clock."""
-        self._is_gone = False
+        self._gone_at_ms: int | None = None
 
     async def run(self) -> None:
         """Look and send until cancelled."""
@@ -110,31 +111,39 @@ class Notices:
             "data": {**msgspec.to_builtins(notice), "url": f"{base}/{notice.page}" if base else None},
         }
         answer: Answer | str = GONE
-        if not self._is_gone or notice.type == "test":
+        if notice.type == "test" or not await self._is_gone():
             answer = await self._post(id_of(lease.execution_id), msgspec.json.encode(told))
         with suppress_refusal():  # it took too long, and is sent once more under the same id
             await self._conclude(lease, answer)
+
+    async def _is_gone(self) -> bool:
+        """Say whether no later notice has arrived since a 410: any server may be the one that sends a test."""
+        if (at_ms := self._gone_at_ms) is not None:
+            latest = (await self._stores.notice.list(NoticeList())).notices
+            if any(each.state == "delivered" and each.created_at_ms >= at_ms for each in latest):
+                self._gone_at_ms = None
+        return self._gone_at_ms is not None
 
     async def _conclude(self, lease: Lease, answer: Answer | str) -> None:
         """Note what became of a notice, and what the receiver wants from now on."""
         who: dict[str, Any] = {"execution_id": lease.execution_id, "fence": lease.fence}
         status, pause_s = answer if isinstance(answer, Answer) else (0, None)
         if 200 <= status < 300:
-            self._is_gone = False
+            self._gone_at_ms = None
             await self._stores.execution.complete(ExecutionComplete(**who))
             return
         if status == HTTPStatus.GONE:
-            answer, self._is_gone = GONE, True
+            answer, self._gone_at_ms = GONE, await self._stores.now_ms()
         problem = answer if isinstance(answer, str) else f"the receiver answered {status}"
         _LOG.warning("notice_not_delivered", notice=id_of(lease.execution_id), problem=problem)
-        if pause_s is not None and not self._is_gone:
+        if pause_s is not None and self._gone_at_ms is None:
             pause_s = min(max(pause_s, PAUSE_MIN_S), PAUSE_MAX_S)
             self._quiet_until = asyncio.get_running_loop().time() + pause_s
             until_ms = await self._stores.now_ms() + int(pause_s * 1_000)
             if until_ms <= lease.created_at_ms + PAUSE_MAX_S * 1_000:
                 await self._stores.execution.delay(ExecutionDelay(**who, delay_until_ms=until_ms))
                 return
-        failure = FailureClass.PERMANENT if self._is_gone else FailureClass.TRANSIENT
+        failure = FailureClass.TRANSIENT if self._gone_at_ms is None else FailureClass.PERMANENT
         await self._stores.execution.fail(
             ExecutionFail(**who, failure_class=failure, category="not_delivered", message=problem)
         )
