@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 import ssl
 import threading
@@ -243,6 +244,27 @@ async def test_secrets_with_any_character(start: Start, identity: Provider, take
         assert (await Browser(site).log_in()).status == 303
     identity.secret += "x"
     assert b"refuses this server" in (await Browser(site).log_in()).body
+
+
+async def test_a_login_that_another_overtakes(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The other one learns how the provider wants the secret, while this one's first try is under way."""
+    asked, overtaken, token = asyncio.Event(), asyncio.Event(), Provider.token
+
+    async def slow_at_first(self: Provider, request: Any) -> Any:
+        if not asked.is_set():
+            asked.set()
+            await overtaken.wait()
+        return await token(self, request)
+
+    monkeypatch.setattr(Provider, "token", slow_at_first)
+    async with provider() as identity:
+        identity.claims, identity.takes = ANNA, "post"
+        site = await start(variables(identity.url))
+        first = asyncio.create_task(Browser(site).log_in())
+        await asked.wait()
+        second = await Browser(site).log_in()
+        overtaken.set()
+        assert [(await first).status, second.status] == [303, 303]
 
 
 @pytest.mark.parametrize(

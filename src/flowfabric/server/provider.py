@@ -130,13 +130,14 @@ class Provider:
 
         RFC 6749 wants a secret encoded in the header. Some providers do not decode it, others read the body alone.
         """
-        for way in tuple(self._ways):
+        ways = tuple(self._ways)  # other logins change them meanwhile
+        for way in ways:
             try:
                 token = await client.fetch_access_token(
                     self._redirect_uri, code=code, code_verifier=login.code_verifier, auth=way
                 )
             except AuthlibBaseError as error:
-                if error.error != "invalid_client" or way is self._ways[-1]:
+                if error.error != "invalid_client" or way is ways[-1]:
                     raise
             else:
                 self._ways.sort(key=lambda each: each is not way)
