@@ -7,13 +7,17 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import aiohttp
 import pytest
 
-from flowfabric.backends import away
+from flowfabric.backends import away, connect
 from flowfabric.contract.errors import FlowFabricError, Misuse, Unavailable
+from flowfabric.server import run
+from flowfabric.server.settings import ServerSettings
 from tests.cli.running import environment
+from tests.server.conftest import MEMORY
 from tests.server.talking import PATIENCE_S
 from tests.valkey.servers import single_node
 
@@ -135,3 +139,40 @@ async def test_a_waiting_server_can_be_stopped(tmp_path: Path, unused_tcp_port: 
             await answered(session, f"http://127.0.0.1:{unused_tcp_port}/livez", 200)
         process.terminate()
         assert process.wait(20) == 0
+
+
+@pytest.mark.parametrize("is_store_first", [False, True])
+async def test_a_stop_counts_as_the_store_comes_back(
+    monkeypatch: pytest.MonkeyPatch, unused_tcp_port: int, is_store_first: bool
+) -> None:
+    """The signal reaches the server that answers meanwhile, which takes a while to end."""
+    is_back, shutdown = asyncio.Event(), run._Server.shutdown
+
+    async def open_late(_: ServerSettings) -> Any:
+        await is_back.wait()
+        return store
+
+    async def shut_down(server: Any, sockets: Any) -> None:
+        if is_back.is_set():
+            signal.raise_signal(signal.SIGTERM)
+        is_back.set()
+        await shutdown(server, sockets)
+
+    async def on_ready(_: str) -> None:
+        monkeypatch.undo()
+        raise AssertionError("it serves")
+
+    store = await connect(MEMORY)
+    monkeypatch.setattr(run, "OPENING_S", 0)
+    monkeypatch.setattr(run, "_open", open_late)
+    monkeypatch.setattr(run._Server, "shutdown", shut_down)
+    serving = asyncio.create_task(run.serve(ServerSettings(port=unused_tcp_port), on_ready))
+    async with aiohttp.ClientSession() as session:
+        await answered(session, f"http://127.0.0.1:{unused_tcp_port}/livez", 200)
+    if is_store_first:
+        is_back.set()
+    else:
+        signal.raise_signal(signal.SIGTERM)
+    await serving
+    with pytest.raises(FlowFabricError, match="closed"):
+        await store.ping()

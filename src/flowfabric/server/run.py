@@ -369,10 +369,11 @@ async def _answer_without(
     serving = asyncio.create_task(server.serve(sockets=[bound.dup()]), name="flowfabric-http")
     try:
         await asyncio.wait((opening, serving), return_when=asyncio.FIRST_COMPLETED)
-        return not serving.done()
+        goes_on = not (serving.done() or server.should_exit)
     finally:
         server.stop()
         await _wait_stopped([serving])
+    return goes_on and not server.force_exit  # which a signal sets while it stops
 
 
 async def serve(settings: ServerSettings, on_ready: Callable[[str], Awaitable[None]] | None = None) -> None:
@@ -394,6 +395,8 @@ async def serve(settings: ServerSettings, on_ready: Callable[[str], Awaitable[No
             bound = _bind(settings.host, settings.port)
             if not await _answer_without(opening, settings, bound):
                 bound.close()
+                if opening.done():
+                    await opening.result().close()
                 return
         backend = await opening
     finally:
