@@ -101,3 +101,34 @@ async def test_a_warning_names_a_race_that_the_rerun_has_changed(ff) -> None:
     await ff.advance(minutes=1)
     (line,) = [str(each) async for each in run.log(follow=False) if "is new" in str(each)]
     assert "repeating undone work has changed a race" in line
+
+
+async def reserve(ctx: Context) -> None:
+    happened.append("try")
+    if names["mail"] != "mail" and len(happened) < 3:
+        raise ConnectionError
+
+
+async def renamed(ctx: Context) -> None:
+    await ctx.undo(names["mail"], len, "", formerly="mail")
+    await ctx.using(retries=2, backoff="1m").step(names["mail"], reserve, ctx, formerly="mail")
+    if ctx.attempt == 1:
+        raise ConnectionError
+    await ctx.step("fax", len, "")
+    await ctx.wait_for_signal("confirmed")
+
+
+RENAMED = {how: app.task(renamed, name=how, retries=1, on_changed_steps=how) for how in ("run", "ask")}
+
+
+@pytest.mark.parametrize("how", RENAMED)
+async def test_each_try_of_undone_work_under_its_new_name_is_expected(ff, how: str) -> None:
+    run = ff.client.run((await ff.submit(RENAMED[how])).id)
+    await run.cancel()
+    await ff.advance(seconds=1)
+    happened.clear()
+    names["mail"] = "letter"
+    await run.rerun()
+    await ff.advance(minutes=10)
+    assert happened == ["try"] * 3
+    assert not [each async for each in run.log(follow=False) if "is new" in str(each)]

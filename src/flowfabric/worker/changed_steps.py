@@ -116,10 +116,10 @@ def _name_in(steps: Steps, kept: StoredJournal, name: str, formerly: Sequence[st
     chosen = kept.steps.get(name_beside(name, FORMER))
     if chosen is not None:
         formerly = (msgspec.json.decode(chosen.payload.data, type=str),)
-    if not formerly or is_stored(steps, kept, name):
-        return name
     if not kept.repeated.isdisjoint(formerly):
         steps.decided.add(name)
+    if not formerly or is_stored(steps, kept, name):
+        return name
     undone = kept.undone.get(name)
     for former in formerly:
         known = kept.steps.get(former)
