@@ -15,6 +15,7 @@ from tests.simulator.tasks import NEW_NAME, Item
 
 LEFT_OUT = ("unique", "unnamed", "local")
 """Changed code may number its steps and calls otherwise, and may not find a local undo function."""
+LEFT_BEHIND = "had not ended when the task returned"
 
 
 def draw(seed: str, others: list[Event], items: list[str]) -> list[Event]:
@@ -58,7 +59,11 @@ def check_renamings(outcome: Outcome, history: History) -> None:
     ended = {(note.run, note.epoch) for note in history.notes["end"] if not note.by.is_dead}
     for note in history.notes["did"]:
         if (note.run, note.name) in stored and (note.run, note.epoch) in ended and note.run not in noticed:
-            is_warned = any(note.run in line and " is new, " in line for line in history.warnings)
+            lines = [line for line in history.warnings if note.run in line]
+            # A branch that the task has left behind can begin its step in the round in which the task returns.
+            is_warned = any(
+                " is new, " in line or (note.name in line and LEFT_BEHIND in line) for line in lines
+            )
             if not is_warned and outcome.is_one_story(note.run) and not _may_be_a_reaction(history, note):
                 history.violate("a renamed step is paid twice in silence", note, note.run)
 
