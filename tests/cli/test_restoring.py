@@ -17,6 +17,7 @@ import pytest
 
 from flowfabric import backends
 from flowfabric.contract.change import ChangePage, ChangeRead
+from flowfabric.contract.errors import Misuse
 from flowfabric.contract.execution import ExecutionCreate
 from flowfabric.contract.ids import ExecutionId, Kind, Lane
 from flowfabric.provision.postgres import MAKER, find_binaries
@@ -192,6 +193,24 @@ def test_a_cluster_needs_the_dump_of_each_primary(tmp_path: Path) -> None:
     ):
         done = flowfabric("admin", "restore", *some, "--store", valkey.empty_node().url)
         assert (done.returncode, text in done.stdout + done.stderr) == (status, True), done
+
+
+@pytest.mark.parametrize("command", [("FLUSHALL",), ("SET", "{fp:1}:of-another-backup", "")])
+async def test_a_valkey_that_differs_from_the_backup_gets_no_store(command: tuple, tmp_path: Path) -> None:
+    """It has lost keys in a crash, or has some from an interrupted restore of another backup."""
+    target, disturbances = valkey.empty_node(), [command]
+
+    def disturb(*_: int) -> None:
+        while disturbances:
+            target.call(*disturbances.pop())
+
+    with ValkeyServer(tmp_path) as source:
+        await delay_some(source.url, 5)
+        with pytest.raises(Misuse, match="differs from the backup"):
+            await backends.restore(target.url, copies=[source.url], progress=disturb)
+        assert not await backends.has_store(target.url)
+        target.empty()
+        assert await backends.restore(target.url, copies=[source.url]) == 0
 
 
 @pytest.mark.parametrize(

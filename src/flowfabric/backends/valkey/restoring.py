@@ -30,7 +30,7 @@ from flowfabric.backends.valkey.wire import (
     parse_url,
     slot_of,
 )
-from flowfabric.contract.errors import Corrupt, Misuse
+from flowfabric.contract.errors import Corrupt, Misuse, Unavailable
 
 KEYS_AT_ONCE: Final = 100
 TIMEOUT_S: Final = 60.0
@@ -39,6 +39,9 @@ _OURS: Final = (b"{fp:", keys.GLOBAL.encode())
 _META: Final = keys.META.encode()
 _NO_EXPIRY: Final = -1
 _NO_KEY: Final = -2
+_ONCE_MORE: Final = (
+    "stop every server and worker, empty the store with FLUSHDB on each primary, and restore again"
+)
 
 
 async def is_made(url: str) -> bool:
@@ -84,7 +87,7 @@ async def restore(
 
     It may be repeated after a failure. Keys that are not FlowFabric's are left out.
     Returns how many partitions had runs and are in none of the copies.
-    Raises: Misuse when there is a store already, or none in the copies; Unavailable.
+    Raises: Misuse when there is a store already, none in the copies, or the result differs from them; Unavailable.
     """
     target = opening.parse(url)
     async with AsyncExitStack() as stack:
@@ -112,15 +115,18 @@ async def restore(
                 next="name the dump file of the store's server; of a cluster, those of all its primaries",
             )
         total = sum([_number(await _ask(source, "DBSIZE")) for source in sources])
-        done = 0
+        copied: dict[bytes, int] = {}
         for source in sources:
             async for names in _pages(source):
-                await _copy(
-                    source, client, [name for name in names if name.startswith(_OURS) and name != _META]
-                )
-                done += len(names)
+                copied |= await _copy(source, client, names)
                 if progress is not None:
-                    progress(min(done, total - 1), total)
+                    progress(min(len(copied), total - 1), total)
+        there = {name async for names in _pages(client) for name in names}
+        if there - copied.keys() or any(not copied[name] for name in copied.keys() - there):
+            raise Misuse(
+                "the server differs from the backup: it has lost keys meanwhile, or has some of another store",
+                next=_ONCE_MORE,
+            )
         missing = await _count_missing(client)
         await _copy(described[0], client, [_META], replace=False)
         if progress is not None:
@@ -134,43 +140,50 @@ async def _count_missing(client: Client) -> int:
     return sum([not await ask(client, ("EXISTS", each.all), each.slot) for each in timed])
 
 
-async def _pages(source: Client) -> AsyncGenerator[list[bytes]]:
-    """Yield the names of all keys, some at a time."""
-    cursor: Argument = b"0"
-    while True:
-        page = await _ask(source, "SCAN", cursor, "COUNT", KEYS_AT_ONCE)
-        if not isinstance(page, list) or not isinstance(page[0], bytes) or not isinstance(page[1], list):
-            raise Corrupt("the backup's server does not list its keys")
-        cursor = page[0]
-        yield [name for name in page[1] if isinstance(name, bytes)]
-        if cursor == b"0":
-            return
+async def _pages(client: Client) -> AsyncGenerator[list[bytes]]:
+    """Yield the names of a store's keys, some at a time, without the one that says what it is."""
+    for node in client.primaries():
+        cursor: Argument | None = None
+        while cursor != b"0":
+            (page,) = await client.on_node(
+                node, [("SCAN", cursor or 0, "COUNT", KEYS_AT_ONCE)], repeatable=True
+            )
+            if not isinstance(page, list) or not isinstance(page[0], bytes) or not isinstance(page[1], list):
+                raise Unavailable(f"{node} does not list its keys: {page}")
+            cursor = page[0]
+            yield [
+                name
+                for name in page[1]
+                if isinstance(name, bytes) and name.startswith(_OURS) and name != _META
+            ]
 
 
-async def _copy(source: Client, target: Client, names: Sequence[bytes], *, replace: bool = True) -> None:
+async def _copy(
+    source: Client, target: Client, names: Sequence[bytes], *, replace: bool = True
+) -> dict[bytes, int]:
+    """Copy keys; return when each expires, 0 for never."""
+    copied: dict[bytes, int] = {}
     if not names:
-        return
+        return copied
     asked: list[Command] = [command for name in names for command in (("DUMP", name), ("PEXPIRETIME", name))]
     replies = await source.execute(keys.GLOBAL_SLOT, asked, repeatable=True, timeout_s=TIMEOUT_S)
     by_slot: dict[int, list[Command]] = defaultdict(list)
     for name, value, expires in zip(names, replies[::2], replies[1::2], strict=True):
         if not isinstance(value, bytes) or expires == _NO_KEY:
             continue
-        expires_at_ms = 0 if expires == _NO_EXPIRY else _number(expires)
+        copied[name] = 0 if expires == _NO_EXPIRY else _number(expires)
         options = ("ABSTTL", "REPLACE") if replace else ("ABSTTL",)
-        by_slot[slot_of(name)].append(("RESTORE", name, expires_at_ms, value, *options))
+        by_slot[slot_of(name)].append(("RESTORE", name, copied[name], value, *options))
     for slot, commands in by_slot.items():
         for reply in await target.execute(slot, commands, repeatable=replace, timeout_s=TIMEOUT_S):
             if isinstance(reply, ServerError):
                 raise _restore_error(reply)
+    return copied
 
 
 def _restore_error(error: ServerError) -> Exception:
     if error.code == "BUSYKEY":
-        return Misuse(
-            "something opened the store while it was restored",
-            next="stop every server and worker, empty the store with FLUSHDB on each primary, and restore again",
-        )
+        return Misuse("something opened the store while it was restored", next=_ONCE_MORE)
     if "payload version" in error.message:
         return Misuse(
             "the store's server is older than the valkey-server here that read the backup",
