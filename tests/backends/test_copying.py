@@ -13,7 +13,7 @@ from flowfabric import backends
 from flowfabric.backends.clock import ManualClock
 from flowfabric.backends.copying import AT_ONCE, RECENT_MS, Copying, copy_store
 from flowfabric.contract.backend import Backend
-from flowfabric.contract.errors import Misuse, Unavailable
+from flowfabric.contract.errors import FlowFabricError, Misuse, Unavailable
 from flowfabric.contract.execution import ExecutionCreated
 from flowfabric.contract.flow_graph import After, FlowMember
 from flowfabric.contract.ids import ExecutionId, Kind
@@ -254,3 +254,22 @@ async def test_a_stream_that_grows_between_two_copies(pair, clock, monkeypatch) 
     await there.execution.complete(lease)
     with pytest.raises(Misuse, match="is newer there"):
         await copy_store(*pair)
+
+
+@pytest.mark.parametrize("step", ["_write", "_finish"])
+async def test_two_copies_at_once_write_no_history_twice(pair, clock, monkeypatch, step) -> None:
+    """One writes a run after the other has found it missing, or has placed it."""
+    world, there = (World(each, clock) for each in pair)
+    await world.completed()
+    go_on = getattr(Copying, step)
+
+    async def overtaken(*arguments: Any) -> None:
+        monkeypatch.setattr(Copying, step, go_on)
+        await copy_store(*pair)
+        await go_on(*arguments)
+
+    monkeypatch.setattr(Copying, step, overtaken)
+    with pytest.raises(FlowFabricError):
+        await copy_store(*pair)
+    assert (await copy_store(*pair)).written == 0
+    assert await everything(there) == await everything(world)

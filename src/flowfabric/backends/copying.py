@@ -143,10 +143,15 @@ class Side(NamedTuple):
         )
         return decision.reply.former if decision.reply is not None else None
 
-    async def write(self, run: ExecutionId, decision: Decision[Any]) -> None:
-        """Write copied parts beside a run; its record stays as it is, unless there is a new one."""
+    async def write(self, run: ExecutionId, before: ExecutionRecord, decision: Decision[Any]) -> None:
+        """Write copied parts beside a run that is as before; its record stays, unless there is a new one."""
 
         def rule(loaded: Loaded, _: int) -> Decision[Any]:
+            if loaded.record.last_mutation_at_ms != before.last_mutation_at_ms:
+                raise Misuse(
+                    f"something else has written run {run} in the store to copy to",
+                    next="let any other copy end, and run this command again",
+                )
             return replace(decision, record=decision.record or loaded.record)
 
         await self._settle(run, rule, _EVERYTHING)
@@ -330,12 +335,12 @@ class Copying:
         await self._finish_streams(run, record)
         for attempt_id in await self._missing_attempts(run, copy, record):
             former = await self._original.load_superseded(run, attempt_id)
-            await self._copy.write(run, Decision(superseded=former))
+            await self._copy.write(run, before, Decision(superseded=former))
         drop = tuple(key for key in copy.documents if key not in original.documents)
         put = {key: data for key, data in original.documents.items() if copy.documents.get(key) != data}
         *most, last = _pieces(put)
         for piece in most:
-            await self._copy.write(run, Decision(put=piece))
+            await self._copy.write(run, before, Decision(put=piece))
         result = (await loads.executions.load_result(run))[1] if record.has_result else None
         missing = record.history_count - before.history_count
         events = await loads.leases.load_history(run, 0, 2 * limits.HISTORY_KEPT) if missing > 0 else ()
@@ -347,7 +352,7 @@ class Copying:
             put=last,
             drop=drop,
         )
-        await self._copy.write(run, whole)
+        await self._copy.write(run, before, whole)
 
     async def _missing_attempts(
         self, run: ExecutionId, copy: Loaded, record: ExecutionRecord

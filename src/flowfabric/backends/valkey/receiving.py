@@ -72,10 +72,9 @@ class ValkeyReceiver:
                 fields += ["q", hashed]
                 entry = _entry_of(uuid, definition.digest, key_until_ms(definition))
                 commands.append(("SET", partition.idempotency(hashed), entry))
-            # A run is there once it has its record.
-            fields += ["v", pack(packed_of(MutableFields(**known), loaded.record))]
-            commands.append(("HSET", partition.execution(uuid), *fields))
-            await self._write(partition, commands)
+            # A run is there once it has its record, which another copy may have written meanwhile.
+            key, record = partition.execution(uuid), pack(packed_of(MutableFields(**known), loaded.record))
+            await self._write(partition, [*commands, ("HSET", key, *fields), ("HSETNX", key, "v", record)])
 
     async def stamps(self, runs: Sequence[ExecutionId]) -> dict[str, Stamp]:
         """Return the stamps of the runs that are finished and settled, by uuid."""
