@@ -119,6 +119,21 @@ def flowfabric(
     return Done(status, *written)
 
 
+def with_small_files(size: int, *arguments: str, cwd: Path) -> Done:
+    """Run one command whose files, its output among them, take so many bytes. Unbuffered, as in the image."""
+    program = (
+        f"import resource, flowfabric.cli; resource.setrlimit(resource.RLIMIT_FSIZE, ({size}, {size})); "
+        "flowfabric.cli.main()"
+    )
+    with (cwd / "output").open("wb") as output:
+        done = subprocess.run(
+            [sys.executable, "-uBc", program, *arguments],
+            check=False, stdout=output, stderr=subprocess.PIPE, text=True, cwd=cwd, env=environment(),
+            timeout=TIMEOUT_S,
+        )  # fmt: skip
+    return Done(done.returncode, (cwd / "output").read_text(encoding="utf-8"), done.stderr)
+
+
 @contextmanager
 def replaced_environment(variables: dict[str, str]) -> Iterator[None]:
     """Run a block with these variables and no others."""

@@ -13,7 +13,7 @@ import pytest
 
 from flowfabric.cli.exits import WorkFailed, next_step, report
 from flowfabric.contract.errors import Unavailable
-from tests.cli.running import environment, flowfabric
+from tests.cli.running import environment, flowfabric, with_small_files
 from tests.postgres.session import own_database
 
 NOWHERE = "http://127.0.0.1:9"
@@ -186,6 +186,12 @@ def test_output_that_cannot_be_written_is_told(tmp_path: Path) -> None:
             text=True, cwd=tmp_path, env=environment(),
         )  # fmt: skip
     assert (done.returncode, "cannot write" in done.stderr, "make room" in done.stderr) == (3, True, True)
+
+
+def test_output_that_is_written_in_part_is_told(tmp_path: Path) -> None:
+    """The system takes what fits, and has no error until the next write."""
+    done = with_small_files(10, "version", "--json", cwd=tmp_path)
+    assert (done.returncode, len(done.stdout), "cannot write" in done.stderr) == (3, 10, True)
 
 
 @pytest.mark.parametrize("closed", [">&-", "2>&-", "<&- >&- 2>&-"])

@@ -254,7 +254,7 @@ def _as_ours(error: Exception) -> FlowFabricError:
         return error
     if isinstance(error, OSError) and error.filename:
         return Misuse(f"{error.filename}: {error.strerror}", next="check the path and its permissions")
-    if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EIO):
+    if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO):
         return Unavailable(
             f"cannot write: {error.strerror}", next="make room where the output goes, or send it elsewhere"
         )

@@ -113,9 +113,7 @@ def document(value: Any, *, pretty: bool = False) -> None:
         from flowfabric.contract.nesting import indented
 
         data = indented(data)
-    sys.stdout.flush()
-    sys.stdout.buffer.write(data + b"\n")
-    sys.stdout.buffer.flush()
+    _write(data + b"\n")
 
 
 def payload(data: bytes, content_type: str) -> None:
@@ -123,10 +121,14 @@ def payload(data: bytes, content_type: str) -> None:
     if sys.stdout.isatty():
         line(printable(_text_of(data, content_type)))
         return
+    _write(data + b"\n" if _is_text(content_type) and not data.endswith(b"\n") else data)
+
+
+def _write(data: bytes) -> None:
+    """With PYTHONUNBUFFERED, a write to a full disk or a closing pipe takes a part, and only the next one fails."""
     sys.stdout.flush()
-    sys.stdout.buffer.write(data)
-    if _is_text(content_type) and not data.endswith(b"\n"):
-        sys.stdout.buffer.write(b"\n")
+    while data:
+        data = data[sys.stdout.buffer.write(data) :]
     sys.stdout.buffer.flush()
 
 

@@ -6,7 +6,6 @@ A file has its name once it is whole.
 from __future__ import annotations
 
 import csv
-import sys
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from datetime import datetime
@@ -16,6 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
+from flowfabric.cli import output
 from flowfabric.cli.backing_up import check_destination
 from flowfabric.contract.errors import Misuse
 
@@ -36,10 +36,7 @@ def open_table(destination: Path | None, columns: Mapping[str, type]) -> Generat
     Raises: Misuse for a name that says nothing, and for a file that exists.
     """
     if destination is None:
-        try:
-            yield lambda row: sys.stdout.buffer.write(msgspec.json.encode(row) + b"\n")
-        finally:
-            sys.stdout.buffer.flush()
+        yield output.document
         return
     from flowfabric.backends import copies
 
