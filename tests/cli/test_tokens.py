@@ -3,7 +3,7 @@
 import pytest
 
 from flowfabric.server.setting_values import read_token_file
-from tests.cli.running import answer, flowfabric
+from tests.cli.running import answer, flowfabric, with_small_files
 
 
 @pytest.mark.parametrize("flag", ["--namespace", "--task", "--until"])
@@ -21,3 +21,12 @@ def test_a_file_keeps_its_encoding(encoding, tmp_path):
         file.chmod(0o600)
         entry = answer("token", "new", "anna", "--file", file)["entry"]
         assert read_token_file("the file", file) == (former, entry)
+
+
+def test_a_failed_write_leaves_no_half_line(tmp_path):
+    """A server refuses the whole file for it."""
+    file = tmp_path / "tokens"
+    entry = answer("token", "new", "anna", "--file", file)["entry"]
+    done = with_small_files(len(entry) + 30, "token", "new", "ben", "--file", "tokens", cwd=tmp_path)
+    assert (done.returncode, done.stdout, "cannot write tokens" in done.stderr) == (2, "", True)
+    assert file.read_text() == f"{entry}\n"

@@ -78,9 +78,12 @@ def _append(file: str, entry: str) -> None:
 
     try:
         descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
-        with os.fdopen(descriptor, "r+b") as opened:
+        with os.fdopen(descriptor, "r+b", buffering=0) as opened:
             held = opened.read(TOKEN_FILE_BYTES_MAX)
             begins = "" if not held or held.endswith(as_continuation("\n", held)) else "\n"
-            opened.write(as_continuation(f"{begins}{entry}\n", held))
+            line = as_continuation(f"{begins}{entry}\n", held)
+            if (written := opened.write(line)) < len(line):
+                opened.truncate(opened.tell() - written)  # servers refuse a file with half an entry
+                raise Misuse(f"cannot write {file}: there is no room")
     except OSError as error:
         raise Misuse(f"cannot write {file}: {error.strerror}") from error
