@@ -11,9 +11,14 @@ from pathlib import Path
 import pytest
 from pyarrow import parquet
 
+from flowfabric import backends
+from flowfabric.backends.clock import ManualClock
+from flowfabric.cli import exporting
 from flowfabric.contract import limits
+from flowfabric.contract.payloads import Payload
 from flowfabric.payloads.keys import new_key
 from tests.cli.running import environment, flowfabric
+from tests.conformance.world import START_MS, World
 
 APP = """
 from flowfabric import App, Context, PermanentError
@@ -224,3 +229,20 @@ def test_a_step_that_a_rerun_repeats_was_paid_twice(tmp_path):
     run_program(tmp_path, program.replace("(timeout=30)", "(timeout=30)" + rerun * 2))
     row = json.loads(flowfabric("export", "--store", store).stdout)
     assert (row["calls"], row["input_tokens"], row["cost_usd"]) == (3, 3, 0.3)
+
+
+async def test_a_run_that_ends_again_meanwhile_is_left_to_a_later_export():
+    """Its row would have the state of one end and the result of the other."""
+    clock = ManualClock(start_ms=START_MS)
+    store = await backends.connect("sqlite:///:memory:", clock=clock)
+    try:
+        world = World(store, clock)
+        run = (await world.leased()).execution_id
+        await world.execution.cancel(run, reason="enough")
+        (listed,) = (await world.execution.list()).executions
+        clock.advance(1)
+        await world.execution.replay(run)
+        await world.execution.complete(await world.claim_one(), result=Payload(b"1"))
+        assert await exporting._row(store, listed, exporting._Gaps()) is None
+    finally:
+        await store.close()

@@ -172,6 +172,8 @@ async def _row(stores: Stores, info: ExecutionInfo, gaps: _Gaps) -> dict[str, An
             if now.public_state not in TERMINAL_STATES:
                 return None
             gaps.missing.append(run)
+        elif result.completed_at_ms != info.completed_at_ms:  # it has ended again since it was listed
+            return None
     except ExecutionNotFound:
         return None
     output = result.result if isinstance(result, ResultCompleted) else None
