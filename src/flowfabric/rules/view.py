@@ -19,6 +19,7 @@ from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.lease import LeaseEvent
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.relations import (
+    FLOW_LANE,
     PIECE,
     RELATIONS_KEY,
     Relations,
@@ -211,9 +212,18 @@ class View:
         return subject
 
     def parent(self, subject: Subject) -> Subject | None:
-        """Look at a run's parent."""
-        parent = subject.relations.parent
-        return self.get(parent) if parent is not None else None
+        """Look at a run's parent; None when retention has removed it, also if a later run has its id."""
+        parent_id, number = subject.relations.parent, subject.relations.number
+        parent = self.get(parent_id) if parent_id is not None else None
+        if parent is None or parent.definition.created_at_ms <= subject.definition.created_at_ms:
+            return parent
+        children = parent.relations.children
+        if not children and parent.definition.lane == FLOW_LANE:  # it may be written after its member
+            return parent
+        is_listed = number < children and subject.id in self.ids(
+            parent, DocumentKind.CHILD, number, number + 1
+        )
+        return parent if is_listed else None
 
     def has(self, executions: Iterable[ExecutionId]) -> bool:
         """Say whether all of these have been loaded."""

@@ -203,6 +203,44 @@ async def test_an_id_comes_again_while_a_member_is_kept(world: World) -> None:
         await world.flow.create(**same)
 
 
+async def test_a_submitted_run_is_no_child_of_the_next_run_with_its_submitters_id(world: World) -> None:
+    """That one waits for its own child, and does not keep the other from retention."""
+    former = await world.leased(policy=SHORT)
+    await world.flow.call(former, name="s", members=(member("s"),), outlives=True)
+    submitted = await world.claim_one()
+    await world.execution.complete(former)
+    await world.advance(0)
+    await world.advance(2_000)
+    later = await world.leased(execution_id=former.execution_id)
+    await world.flow.call(later, name="c", members=(member("c"),))
+    called = await world.claim_one()
+    await world.execution.wait_children(later)
+    await world.execution.complete(submitted)
+    await world.advance(0)
+    assert await world.state(later.execution_id) is PublicState.WAITING_CHILDREN
+    await world.execution.complete(called)
+    await world.advance(0)
+    await world.execution.complete(await world.claim_one())
+    await world.advance(0)
+    await world.advance(MONTH_MS)
+    assert not await world.listed()
+
+
+async def test_a_kept_member_is_no_part_of_the_next_workflow_with_that_id(world: World) -> None:
+    """Its rerun fails by itself."""
+    flow = await flow_id(world)
+    kept = member("a", policy=policy(retention_ms=2 * MONTH_MS))
+    (former,) = (await world.flow.create(flow_id=flow, flow_kind="f", members=(kept,))).members
+    await run(world)
+    await world.advance(MONTH_MS)
+    await world.flow.create(flow_id=flow, flow_kind="f", members=(member("b"),))
+    await run(world)
+    await world.execution.replay(former)
+    await world.execution.fail(await world.claim_one(), failure_class=FailureClass.PERMANENT)
+    await world.advance(0)
+    assert await state(world, flow) == "completed"
+
+
 async def test_no_rerun_while_retention_removes_a_workflow(world: World) -> None:
     """Its members are due at the same time, and one of them may go first."""
     flow = await flow_id(world)
