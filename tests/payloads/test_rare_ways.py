@@ -3,15 +3,21 @@
 from random import Random
 
 import msgspec
+import pytest
 
-from flowfabric import App, Context
+from flowfabric import App, Client, Context, backends
+from flowfabric.backends.clock import ManualClock
 from flowfabric.contract.ids import PartitionCounts, mint_execution_id
 from flowfabric.contract.stream import StreamReadSummary
+from flowfabric.engine.timers import run_due
 from flowfabric.payloads.keys import new_key
 from flowfabric.payloads.settings import large_values
 from flowfabric.payloads.storage import PIECE_BYTES
+from flowfabric.worker import Worker
 from tests.payloads.conftest import at_s3, working, write_keys
+from tests.worker.rig import opened
 
+OWN_ID = mint_execution_id(PartitionCounts())
 app = App("letters")
 
 
@@ -32,6 +38,37 @@ async def test_summaries_schedules_and_batches(keys, tmp_path, monkeypatch):
         assert (await ff.schedules.describe("write")).input.data == b'{"name":"Erna"}'
         summary = await ff.stores.stream.read_summary(StreamReadSummary(execution_id=run.id, attempt_index=0))
         assert msgspec.json.decode(summary.document) == {"to": "Erna", "pages": {"done": 1}, "note": None}
+
+
+@pytest.mark.parametrize("change", ["key", "order", "key of a large input"])
+async def test_a_repeated_submit_under_its_own_id_makes_no_second_run(change, keys, folder, monkeypatch):
+    """The store sees other bytes for the same input."""
+    name = "Erna" * (100_000 if "large" in change else 1)
+    async with opened(engine=False) as (_, backend):
+        ff = Client(backend)
+        await ff.submit("write", name=name, to="Lac", execution_id=OWN_ID)
+        if change != "order":
+            write_keys(keys, f"{new_key('two')}\n{keys.read_text()}", monkeypatch)
+        arguments = {"to": "Lac", "name": name} if change == "order" else {"name": name, "to": "Lac"}
+        again = await ff.submit("write", **arguments, execution_id=OWN_ID)
+        assert (again.id, again.duplicate) == (OWN_ID, True)
+
+
+async def test_a_new_run_does_not_take_the_key_of_a_removed_one_with_its_id(keys, monkeypatch):
+    clock = ManualClock()
+    backend = await backends.connect("sqlite:///:memory:", clock=clock)
+    try:
+        ff = Client(backend)
+        async with Worker(backend, app):
+            await (await ff.submit(write, "Erna", execution_id=OWN_ID)).result(timeout="20s")
+        write_keys(keys, f"{new_key('two')}\n{keys.read_text()}", monkeypatch)
+        clock.advance(30 * 86_400_000)
+        await run_due(backend)
+        assert not (await ff.submit(write, "Erna", execution_id=OWN_ID)).duplicate
+        write_keys(keys, keys.read_text().splitlines()[0], monkeypatch)
+        assert await ff.run(OWN_ID).input() == {"name": "Erna"}
+    finally:
+        await backend.close()
 
 
 async def test_several_pieces_in_a_bucket(keys, s3, monkeypatch):

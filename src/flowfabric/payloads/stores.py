@@ -336,7 +336,7 @@ class CodecStores:
                 raise
             return None
         is_same = first != encoded.input and (one == other or says_the_same(one, other))
-        return replace(encoded, input=first, execution_id=None) if is_same else None
+        return replace(encoded, input=first) if is_same else None
 
     async def _encode_create(self, command: ExecutionCreate) -> ExecutionCreate:
         # The id of such a run follows from its namespace.
@@ -456,7 +456,9 @@ async def encode_create(
     which is kept for the run: only the store knows whether the run is the key's first.
     Raises: as `PayloadCodec.encode`.
     """
-    key, run, owner = command.idempotency_key, command.execution_id, command.execution_id
+    key, run = command.idempotency_key, command.execution_id
+    # Without an owner it gets the first key, and not that of a removed run with this id.
+    owner = run if codec.may_go_outside(command.input) else None
     if codec.needs_run(command.input):
         run = owner = run or mint_execution_id(
             await counts(), namespace=command.namespace, idempotency_key=key
