@@ -83,11 +83,10 @@ async def _check_options(cluster: Any, history: History) -> None:
             for each in (await backend.worker.list_versions(VersionList())).versions
             if each.retired
         }
-        workers = [
-            each
-            for each in (await backend.worker.list(WorkerList())).workers
-            if each.alive and "capped" in each.kinds
-        ]
+        listed = (await backend.worker.list(WorkerList())).workers
+        # Not `alive`: a process that only reads stays ahead of the others if it alone has seen a clock jump forward.
+        now_ms = max((each.last_heartbeat_at_ms for each in listed), default=0)
+        workers = [each for each in listed if each.expires_at_ms > now_ms and "capped" in each.kinds]
         latest = max(
             workers,
             key=lambda w: (w.version not in retired, w.registered_at_ms, w.worker_instance),
