@@ -198,3 +198,9 @@ async def check_shelf(ctx: Context, shelf: str) -> None:
     if shelf == "a":
         raise CardDeclined("shelf a has fallen over")
     await ctx.call("shelf.weigh")
+
+
+@app.task(name="paper.order")
+async def reorder(ctx: Context) -> None:
+    """Fail with its call, until the test has put something on the shelf."""
+    await ctx.call(count)

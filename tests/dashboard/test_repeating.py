@@ -3,6 +3,7 @@
 import pytest
 from playwright.async_api import expect
 
+from flowfabric.contract.signal import SignalList
 from tests.dashboard import shop
 from tests.dashboard.site import confirm
 
@@ -54,6 +55,18 @@ async def test_a_trigger_is_one_run(site, page):
     (run,) = [each async for each in site.ff.list(task="triggered.once")]
     await site.ff.run(run.execution_id).cancel()
     await site.ff.schedules.delete("triggered.once")
+
+
+async def test_a_signal_is_one_message(site, page):
+    run = await site.ff.submit("trip.book", rounds=0)
+    await page.goto(site.at("runs", run))
+    await page.route("**/decide", lose_answer, times=1)
+    for outcome in ("status 504", "requests has the signal"):
+        await page.get_by_role("button", name="Send a signal to requests").click()
+        await confirm(page, "Send")
+        await expect(page.get_by_role("status")).to_contain_text(outcome)
+    assert len((await site.ff.stores.signal.list(SignalList(execution_id=run.id))).signals) == 1
+    await run.cancel()
 
 
 async def test_output_comes_after_a_gateway_error_and_with_line_separators(site, page):

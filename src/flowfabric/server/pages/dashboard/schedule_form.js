@@ -35,7 +35,7 @@ async function save(event, data, page) {
   const name = data.schedule?.name ?? (elements.called.value.trim() || data.kind);
   const kept = Object.fromEntries(KEPT.map((field) => [field, data.schedule?.[field]]).filter(([, value]) => value !== undefined && value !== null));
   try {
-    if (!data.schedule && (await isTaken(name, namespace))) throw new Error(`There is a schedule called ${name} already.`);
+    await checkUnchanged(name, namespace, data.schedule);
     const input = data.input instanceof Blob ? { input_base64: data.schedule.input_base64, content_type: data.schedule.content_type } : { input: lockedBy(data.input) ? data.input : inputFrom(event.target) };
     const { schedule } = await setSchedule(name, {
       ...kept, ...input, namespace, kind: data.kind, expression: elements.expression.value.trim(), timezone: elements.timezone.value.trim(),
@@ -48,11 +48,12 @@ async function save(event, data, page) {
   }
 }
 
-/** To set a schedule changes the one that has its name. */
-const isTaken = (name, namespace) => readSchedule(name, namespace).then(() => true, (error) => {
-  if (error.status !== 404) throw error;
-  return false;
-});
+/** To set a schedule replaces whatever has its name: that must be the one that the form has `shown`, or none. */
+async function checkUnchanged(name, namespace, shown) {
+  const found = await readSchedule(name, namespace).catch((error) => { if (error.status !== 404) throw error; });
+  if (found?.changed_at_ms === shown?.changed_at_ms) return;
+  throw new Error(shown ? `${name} was ${found ? "changed" : "removed"} since this form was opened. Reload the page to see that.` : `There is a schedule called ${name} already.`);
+}
 
 const field = (id, label, control, about) => h("div.field", h("label", { for: id }, label), control, about && h("p", about));
 
