@@ -33,11 +33,17 @@ async def test_a_run_that_has_succeeded_meanwhile_is_not_rerun(site, page, view)
     assert (await run.describe()).replay_count == 1
 
 
+async def refuse(route):
+    """A refusal of a further try says nothing about the first."""
+    await route.fulfill(status=400, json={"error": {"code": "invalid_input", "message": "not just now"}})
+
+
 async def test_a_start_is_one_run(site, page):
     await page.goto(site.at("start?kind=started.once"))
-    await page.route("**/v1/executions", lose_answer, times=1)
-    await page.get_by_role("button", name="Start").click()
-    await expect(page.get_by_role("main")).to_contain_text("status 504")
+    for answer, outcome in ((lose_answer, "status 504"), (refuse, "ot just now")):
+        await page.route("**/v1/executions", answer, times=1)
+        await page.get_by_role("button", name="Start").click()
+        await expect(page.get_by_role("main")).to_contain_text(outcome)
     await page.get_by_role("button", name="Start").click()
     await expect(page.get_by_role("heading", level=1)).to_contain_text("Waiting")
     (run,) = [each async for each in site.ff.list(task="started.once")]
@@ -47,8 +53,9 @@ async def test_a_start_is_one_run(site, page):
 async def test_a_trigger_is_one_run(site, page):
     await site.ff.schedules.set("triggered.once", "@yearly", overlap="allow")
     await page.goto(site.at("schedules"))
+    await page.route("**/trigger", refuse, times=1)
     await page.route("**/trigger", lose_answer, times=1)
-    for outcome in ("status 504", "triggered.once runs"):
+    for outcome in ("status 504", "ot just now", "triggered.once runs"):
         await page.get_by_role("button", name="Run now: triggered.once").click()
         await confirm(page, "Run now")
         await expect(page.get_by_role("status")).to_contain_text(outcome)

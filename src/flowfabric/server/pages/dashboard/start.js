@@ -1,6 +1,6 @@
 // Starting a run from a form: the task's arguments, filled from its latest run, or from the one to run again.
 
-import { describeRun, isFinal, listRuns, listWorkers, readInput, readTask, startRun } from "./api.js";
+import { describeRun, listRuns, listWorkers, readInput, readTask, startRun } from "./api.js";
 import { now } from "./clock.js";
 import { h } from "./dom.js";
 import { inputFields, inputFrom, problemOf } from "./form.js";
@@ -61,13 +61,13 @@ async function send(event, data, page) {
       input,
       tags: tagsFor(data.task, input, data.tags),
       creator: "dashboard",
-      // A second click is the same run: the key stays until the server has refused it.
+      // A second click is the same run: the key stays until it stands for another input.
       idempotency_key: (memory.key ??= randomKey()),
       delay_until_ms: delay ? now() + delay * 1_000 : undefined,
     });
     go(to("runs", made.execution_id));
   } catch (error) {
-    if (isFinal(error)) memory.key = undefined;
+    if (error.code === "idempotency_conflict") memory.key = undefined;
     memory.problem = problemOf(error);
     page.draw();
   }
