@@ -213,6 +213,24 @@ async def test_a_valkey_that_differs_from_the_backup_gets_no_store(command: tupl
         assert await backends.restore(target.url, copies=[source.url]) == 0
 
 
+async def test_no_store_is_made_among_the_keys_of_an_interrupted_restore(tmp_path: Path) -> None:
+    url = valkey.empty_cluster().url
+
+    def interrupt(*_: int) -> None:
+        raise InterruptedError
+
+    with ValkeyServer(tmp_path) as source:
+        await delay_some(source.url, 5)
+        with pytest.raises(InterruptedError):
+            await backends.restore(url, copies=[source.url], progress=interrupt)
+        for opens in (backends.connect, backends.is_older):
+            with pytest.raises(Misuse, match="was interrupted"):
+                await opens(url)
+        assert not await backends.has_store(url)
+        assert await backends.restore(url, copies=[source.url]) == 0
+        await delay_some(url, 1)
+
+
 @pytest.mark.parametrize(
     "form",
     [

@@ -16,7 +16,7 @@ from flowfabric.backends.valkey import durability, keys, server_check
 from flowfabric.backends.valkey.calling import ask, translate_error
 from flowfabric.backends.valkey.durability import Persistence, Promise
 from flowfabric.backends.valkey.server_check import Layout, Server
-from flowfabric.backends.valkey.wire import Address, Client, Command, Reply, ServerError, parse_url
+from flowfabric.backends.valkey.wire import Address, Answer, Client, Command, Reply, ServerError, parse_url
 from flowfabric.contract.errors import Corrupt, Misuse
 from flowfabric.contract.ids import PartitionCounts
 from flowfabric.contract.states import Durability
@@ -107,7 +107,7 @@ async def read_time(client: Client) -> int:
 async def agree(client: Client, partitions: PartitionCounts | None, now_ms: int) -> Layout:
     """Read what the store is, deciding it when this is the first process; processes that start at once agree.
 
-    Raises: Misuse when the store is another than was asked for, Corrupt, Unavailable.
+    Raises: Misuse when the store is another than was asked for or is restored in part, Corrupt, Unavailable.
     """
     commands: Sequence[Command] = (
         ("HSETNX", keys.META, server_check.LAYOUT_FIELD, server_check.first_layout(partitions, now_ms)),
@@ -115,6 +115,7 @@ async def agree(client: Client, partitions: PartitionCounts | None, now_ms: int)
     )
     # A replica that is about to be promoted refuses the first one only.
     first, stored = await client.execute(keys.GLOBAL_SLOT, commands, repeatable=True, decisive=0)
+    check_whole(stored)
     if isinstance(stored, bytes):
         # Also when nothing can be written now: what is stored never changes.
         return server_check.check_layout(stored, partitions)
@@ -122,6 +123,21 @@ async def agree(client: Client, partitions: PartitionCounts | None, now_ms: int)
         if isinstance(refused, ServerError):
             raise translate_error(refused)
     raise Corrupt("the store does not say what it is")
+
+
+def is_restored_in_part(layout: Answer) -> bool:
+    """Say what the answer to reading the layout means: until a restore ends, a text is in the place of the hash."""
+    return isinstance(layout, ServerError) and layout.code == "WRONGTYPE"
+
+
+def check_whole(layout: Answer) -> None:
+    """Refuse a store that is restored in part. Raises: Misuse."""
+    if is_restored_in_part(layout):
+        raise Misuse(
+            "a restore of this store is under way, or was interrupted",
+            next="let `flowfabric admin restore` end, or run it again. To begin with an empty store instead, run "
+            "FLUSHDB on each primary",
+        )
 
 
 def _mapping(reply: Reply | ServerError) -> Mapping[str, str]:

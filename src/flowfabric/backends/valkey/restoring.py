@@ -2,7 +2,8 @@
 
 A running server cannot load a snapshot, and one that starts with `appendonly yes` and no append-only file ignores it.
 So each key is copied by DUMP and RESTORE, to the primary that owns it. What must stay true: the key that says what the
-store is comes last, so that a store that is restored in part is none.
+store is comes last, so that a store that is restored in part is none. Until then a text has its name, so that
+nothing can make a new store there.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ TIMEOUT_S: Final = 60.0
 UPGRADED_PER_SECOND: Final = 15_000
 _OURS: Final = (b"{fp:", keys.GLOBAL.encode())
 _META: Final = keys.META.encode()
+_READ_LAYOUT: Final[Command] = ("HGET", keys.META, server_check.LAYOUT_FIELD)
 _NO_EXPIRY: Final = -1
 _NO_KEY: Final = -2
 _ONCE_MORE: Final = (
@@ -63,7 +65,12 @@ async def look_at_older(url: str) -> EarlierStore | None:
     """
     client = await connect(opening.parse(url).address)
     try:
-        stored = await _ask(client, "HGET", keys.META, server_check.LAYOUT_FIELD)
+        (stored,) = await client.execute(
+            keys.GLOBAL_SLOT, [_READ_LAYOUT], repeatable=True, timeout_s=TIMEOUT_S
+        )
+        opening.check_whole(stored)
+        if isinstance(stored, ServerError):
+            raise translate_error(stored)
         layout = server_check.check_layout(stored, None) if isinstance(stored, bytes) else None
         if layout is None or layout.layout >= server_check.LAYOUT:
             return None
@@ -118,6 +125,8 @@ async def restore(
         copied: dict[bytes, int] = {}
         for source in sources:
             async for names in _pages(source):
+                # With each page, because a server that crashes loses it with the keys.
+                await _ask(client, "SET", keys.META, "restoring", "NX")
                 copied |= await _copy(source, client, names)
                 if progress is not None:
                     progress(min(len(copied), total - 1), total)
@@ -128,7 +137,7 @@ async def restore(
                 next=_ONCE_MORE,
             )
         missing = await _count_missing(client)
-        await _copy(described[0], client, [_META], replace=False)
+        await _copy(described[0], client, [_META], replace=not await _has_meta(client))
         if progress is not None:
             progress(total, total)
         return missing
@@ -209,7 +218,10 @@ async def _database(client: Client, wanted: int) -> int:
 
 
 async def _has_meta(client: Client) -> bool:
-    return await ask(client, ("EXISTS", keys.META)) == 1
+    if await ask(client, ("EXISTS", keys.META)) != 1:
+        return False
+    (layout,) = await client.execute(keys.GLOBAL_SLOT, [_READ_LAYOUT], repeatable=True)
+    return not opening.is_restored_in_part(layout)
 
 
 async def _ask(client: Client, *command: Argument) -> Reply:
