@@ -74,9 +74,11 @@ SELECT number, checksum FROM ff.migration ORDER BY number;
 
 -- name: read_functions
 -- Functions name their schema. After it was renamed they would write to the store that has the former name now.
+-- Every role may call those that were restored without rights, until their owner replaces them.
 SELECT version, CASE WHEN EXISTS (
     SELECT FROM pg_catalog.pg_proc AS p JOIN pg_catalog.pg_class AS c ON c.relnamespace = p.pronamespace
     WHERE c.oid = 'ff.function_set'::regclass AND p.proname = 'execution_create' AND strpos(p.prosrc, ' ff.now_ms()') > 0
+        AND (p.proacl IS NOT NULL OR NOT pg_has_role(p.proowner, 'USAGE'))
 ) THEN content_hash END AS content_hash
 FROM ff.function_set;
 
