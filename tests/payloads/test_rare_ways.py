@@ -7,10 +7,13 @@ import pytest
 
 from flowfabric import App, Client, Context, backends
 from flowfabric.backends.clock import ManualClock
-from flowfabric.contract.ids import PartitionCounts, mint_execution_id
+from flowfabric.contract.flow import FlowCreate
+from flowfabric.contract.flow_graph import FlowMember, member_id
+from flowfabric.contract.ids import Kind, PartitionCounts, mint_execution_id
+from flowfabric.contract.payloads import Payload
 from flowfabric.contract.stream import StreamReadSummary
 from flowfabric.engine.timers import run_due
-from flowfabric.payloads.keys import new_key
+from flowfabric.payloads.keys import Keys, new_key
 from flowfabric.payloads.settings import large_values
 from flowfabric.payloads.storage import PIECE_BYTES
 from flowfabric.worker import Worker
@@ -54,7 +57,8 @@ async def test_a_repeated_submit_under_its_own_id_makes_no_second_run(change, ke
         assert (again.id, again.duplicate) == (OWN_ID, True)
 
 
-async def test_a_new_run_does_not_take_the_key_of_a_removed_one_with_its_id(keys, monkeypatch):
+@pytest.mark.parametrize("new", ["small", "large", "member"])
+async def test_a_new_run_does_not_take_the_key_of_a_removed_one_with_its_id(new, keys, folder, monkeypatch):
     clock = ManualClock()
     backend = await backends.connect("sqlite:///:memory:", clock=clock)
     try:
@@ -64,9 +68,15 @@ async def test_a_new_run_does_not_take_the_key_of_a_removed_one_with_its_id(keys
         write_keys(keys, f"{new_key('two')}\n{keys.read_text()}", monkeypatch)
         clock.advance(30 * 86_400_000)
         await run_due(backend)
-        assert not (await ff.submit(write, "Erna", execution_id=OWN_ID)).duplicate
+        name, run = "Erna" * (100_000 if new == "large" else 1), OWN_ID
+        if new == "member":
+            member = FlowMember(name="a", kind=Kind("write"), input=Payload(b'{"name":"Erna"}'))
+            await ff.stores.flow.create(FlowCreate(flow_id=OWN_ID, flow_kind=Kind("f"), members=(member,)))
+            run = member_id(OWN_ID, "a")
+        else:
+            assert not (await ff.submit(write, name, execution_id=OWN_ID)).duplicate
         write_keys(keys, keys.read_text().splitlines()[0], monkeypatch)
-        assert await ff.run(OWN_ID).input() == {"name": "Erna"}
+        assert await ff.run(run).input() == {"name": name}
     finally:
         await backend.close()
 
@@ -74,5 +84,5 @@ async def test_a_new_run_does_not_take_the_key_of_a_removed_one_with_its_id(keys
 async def test_several_pieces_in_a_bucket(keys, s3, monkeypatch):
     at_s3(s3, monkeypatch)
     data, values = Random(1).randbytes(PIECE_BYTES + 1), large_values()
-    reference = await values.keep(data, "application/octet-stream", mint_execution_id(PartitionCounts()))
+    reference = await values.keep(data, "application/octet-stream", OWN_ID, Keys(keys).of(None))
     assert (await values.get(reference)).data == data

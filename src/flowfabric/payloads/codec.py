@@ -39,7 +39,7 @@ from flowfabric.payloads.envelope import (
     value_at,
     write_envelope,
 )
-from flowfabric.payloads.keys import Keys
+from flowfabric.payloads.keys import Key, Keys
 from flowfabric.payloads.large import LargeValues
 from flowfabric.payloads.reading import KeyMissing
 from flowfabric.payloads.sealing import Field
@@ -86,20 +86,28 @@ class PayloadCodec:
         return self.needs_run(payload) or (self.large is not None and is_half_of_limit)
 
     async def encode(
-        self, payload: Payload, field: Field, run: ExecutionId | None = None, into: Sequence[str] = ()
+        self,
+        payload: Payload,
+        field: Field,
+        run: ExecutionId | None = None,
+        into: Sequence[str] = (),
+        *,
+        is_new: bool = False,
     ) -> Payload:
         """Return a payload as the store gets it.
 
         run: large values and files are kept for it; without one they stay in the store, or are refused.
         into: JSON pointers to where servers put results of other runs.
+        is_new: the run is being created. It gets the first key, and not that of a removed run with its id.
         Raises: `PayloadTooLarge`; `Misuse` for a file that cannot be sent; `Unavailable`.
         """
         if payload.content_type == NOTE:
             return payload  # the worker's own
-        inner, rest = await self._without_large(payload, field, run, into)
-        if self.keys is None:
+        key = self.keys and self.keys.of(None if is_new else run)
+        inner, rest = await self._without_large(payload, field, run, key, into)
+        if key is None:
             return inner
-        sealed = sealing.seal(inner, field, self.keys.of(run))
+        sealed = sealing.seal(inner, field, key)
         found = write_envelope(Envelope(sealed=sealed), self._readable_in(payload, rest, field, into))
         bytes_max = _BYTES_MAX.get(field.kind, limits.PAYLOAD_BYTES_MAX)
         if len(found.data) > bytes_max:
@@ -118,7 +126,7 @@ class PayloadCodec:
         return write_envelope(Envelope(sealed=sealed), found[1])
 
     async def _without_large(
-        self, payload: Payload, field: Field, run: ExecutionId | None, into: Sequence[str]
+        self, payload: Payload, field: Field, run: ExecutionId | None, key: Key | None, into: Sequence[str]
     ) -> tuple[Payload, bytes]:
         """Return the inner layer of a payload, and the rest of its JSON."""
         data, is_json = payload.data, payload.content_type == JSON_CONTENT_TYPE
@@ -128,16 +136,16 @@ class PayloadCodec:
             for path, handle in given.items():
                 if self.large is None or run is None:
                     raise Misuse("a file belongs to a run: it cannot be sent where there is none yet")
-                large[pointer_of(path)] = await self.large.keep_file(handle, run)
+                large[pointer_of(path)] = await self.large.keep_file(handle, run, key)
             data = put(data, dict.fromkeys(given, b"null"))
         from_bytes = min(self._from_bytes, _BYTES_MAX.get(field.kind, limits.PAYLOAD_BYTES_MAX) // 2)
         if self.large is not None and run is not None and len(data) > from_bytes:
             _check_size(len(data))
             if is_json and is_object(data):
                 stays = {path_of(each)[0] for each in into}
-                data = await self._without_members(self.large, data, run, from_bytes // 2, stays, large)
+                data = await self._without_members(self.large, data, run, key, from_bytes // 2, stays, large)
             if len(data) > from_bytes and not into:
-                large[""] = await self.large.keep(data, payload.content_type, run)
+                large[""] = await self.large.keep(data, payload.content_type, run, key)
                 is_input = field.kind == "input" and is_json and is_object(data)
                 small = self._smallest(data, min(from_bytes // 2, MEMBER_BYTES_MIN)) if is_input else {}
                 use = describe_use(payload) if field.kind == "step" else {}
@@ -168,6 +176,7 @@ class PayloadCodec:
         values: LargeValues,
         data: bytes,
         run: ExecutionId,
+        key: Key | None,
         most: int,
         stays: set[str],
         large: dict[str, Reference],
@@ -180,7 +189,7 @@ class PayloadCodec:
             if total <= most or sizes[name] < MEMBER_BYTES_MIN:
                 break
             if name not in stays:
-                large[pointer_of((name,))] = await values.keep(members[name], JSON_CONTENT_TYPE, run)
+                large[pointer_of((name,))] = await values.keep(members[name], JSON_CONTENT_TYPE, run, key)
                 taken[name,] = b"null"
                 total -= sizes[name]
         return put(data, taken)

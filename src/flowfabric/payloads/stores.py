@@ -129,7 +129,7 @@ class CodecStores:
 
     # Commands -----------------------------------------------------------------------------------------------------
 
-    async def _encode(self, command: Any) -> Any:
+    async def _encode(self, command: Any, *, is_new: bool = False) -> Any:
         """Return a command as the store gets it."""
         encode = self.codec.encode
         match command:
@@ -149,7 +149,7 @@ class CodecStores:
                 )
             case FlowCreate():
                 flow_id = command.flow_id or mint_execution_id(await self._counts())
-                members = await self._members(command.members, flow_id)
+                members = await self._members(command.members, flow_id, is_new=is_new)
                 await self._keep_for_members(command.members, flow_id, flow_id)
                 return replace(command, flow_id=flow_id, members=members)
             case FlowCall():
@@ -206,11 +206,14 @@ class CodecStores:
             case _:
                 return command
 
-    async def _members(self, members: Sequence[FlowMember], owner: ExecutionId) -> tuple[FlowMember, ...]:
+    async def _members(
+        self, members: Sequence[FlowMember], owner: ExecutionId, *, is_new: bool = False
+    ) -> tuple[FlowMember, ...]:
         async def call_encoded(member: FlowMember) -> FlowMember:
             into = [each.into for each in member.after if each.into.startswith("/")]
             field = _input_of(member, owner)
-            return replace(member, input=await self.codec.encode(member.input, field, owner, into))
+            encoded = await self.codec.encode(member.input, field, owner, into, is_new=is_new)
+            return replace(member, input=encoded)
 
         return tuple(await together(call_encoded(member) for member in members))
 
@@ -312,7 +315,7 @@ class CodecStores:
     async def _create_flow(self, carry: Carry, command: FlowCreate, flow_id: ExecutionId) -> Any:
         """Create a workflow; a repetition is one as well when the keys were replaced since."""
         try:
-            return await carry(await self._encode(command))
+            return await carry(await self._encode(command, is_new=True))
         except IdempotencyConflict as conflict:
             member = member_id(flow_id, command.members[0].name)
             try:
@@ -456,9 +459,7 @@ async def encode_create(
     which is kept for the run: only the store knows whether the run is the key's first.
     Raises: as `PayloadCodec.encode`.
     """
-    key, run = command.idempotency_key, command.execution_id
-    # Without an owner it gets the first key, and not that of a removed run with this id.
-    owner = run if codec.may_go_outside(command.input) else None
+    key, run, owner = command.idempotency_key, command.execution_id, command.execution_id
     if codec.needs_run(command.input):
         run = owner = run or mint_execution_id(
             await counts(), namespace=command.namespace, idempotency_key=key
@@ -467,7 +468,7 @@ async def encode_create(
             of_key = uuid5(_OF_KEYS, f"{command.namespace} {key}")
             owner = mint_execution_id(await counts(), value=of_key)
     salt = f"{command.namespace} {key}" if key else run or mint_uuid()
-    encoded = await codec.encode(command.input, Field("input", command.kind, salt=salt), owner)
+    encoded = await codec.encode(command.input, Field("input", command.kind, salt=salt), owner, is_new=True)
     if codec.large is not None and run and owner and owner != run:
         # After the upload: sweeps remove an old mark without a run, and an upload may take hours.
         await codec.large.keep_also_for(run, owner)
