@@ -292,7 +292,6 @@ async def test_equal_values_have_equal_references() -> None:
     """Calls compare their inputs as bytes. A content type that a task's process has sent is another object."""
     large, run = LargeValues(AsyncMock()), "{fp:1}:00000000-0000-4000-8000-000000000001"
     own, sent = [
-        await large.keep(b"1", each, run, None)
-        for each in (JSON_CONTENT_TYPE, JSON_CONTENT_TYPE.encode().decode())
+        await large.keep(b"1", each, run) for each in (JSON_CONTENT_TYPE, JSON_CONTENT_TYPE.encode().decode())
     ]
     assert msgspec.json.encode(own) == msgspec.json.encode(sent)

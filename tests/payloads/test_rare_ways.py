@@ -13,7 +13,7 @@ from flowfabric.contract.ids import Kind, PartitionCounts, mint_execution_id
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.stream import StreamReadSummary
 from flowfabric.engine.timers import run_due
-from flowfabric.payloads.keys import Keys, new_key
+from flowfabric.payloads.keys import new_key
 from flowfabric.payloads.settings import large_values
 from flowfabric.payloads.storage import PIECE_BYTES
 from flowfabric.worker import Worker
@@ -84,5 +84,5 @@ async def test_a_new_run_does_not_take_the_key_of_a_removed_one_with_its_id(new,
 async def test_several_pieces_in_a_bucket(keys, s3, monkeypatch):
     at_s3(s3, monkeypatch)
     data, values = Random(1).randbytes(PIECE_BYTES + 1), large_values()
-    reference = await values.keep(data, "application/octet-stream", OWN_ID, Keys(keys).of(None))
+    reference = await values.keep(data, "application/octet-stream", OWN_ID)
     assert (await values.get(reference)).data == data

@@ -51,23 +51,23 @@ class LargeValues:
         self._written: OrderedDict[str, float] = OrderedDict()
 
     async def keep(
-        self, data: bytes | Raw, content_type: str, run: ExecutionId, key: Key | None
+        self, data: bytes | Raw, content_type: str, run: ExecutionId, key: Key | None = None
     ) -> Reference:
-        """Keep a value for a run. Raises: `Unavailable`."""
+        """Keep a value for a run, under `key` or else the run's. Raises: `Unavailable`."""
         view = memoryview(data)
         digest = await asyncio.to_thread(lambda: hashlib.sha256(view).hexdigest())
-        reference = _refer(run, key, digest, len(view), content_type)
+        reference = self._refer(run, key, digest, len(view), content_type)
         await self._write(reference, one(view))
         return reference
 
-    async def keep_file(self, handle: Handle, run: ExecutionId, key: Key | None) -> Reference:
+    async def keep_file(self, handle: Handle, run: ExecutionId, key: Key | None = None) -> Reference:
         """Keep a file of this machine for a run, or one of another run.
 
         Raises: `Misuse` when it cannot be read, or changes meanwhile; `Corrupt`, `Unavailable`.
         """
         if handle.reference is not None:
             given = handle.reference
-            reference = replace(_refer(run, key, given.digest, given.bytes, given.type), is_file=True)
+            reference = replace(self._refer(run, key, given.digest, given.bytes, given.type), is_file=True)
             if reference.run != given.run:
                 await self._write(reference, self.read(given))
             return reference if reference.run != given.run else given
@@ -76,7 +76,7 @@ class LargeValues:
             async for piece in pieces_in(handle.path):
                 await asyncio.to_thread(digest.update, piece)
                 size += len(piece)
-            reference = _refer(run, key, digest.hexdigest(), size, handle.type)
+            reference = self._refer(run, key, digest.hexdigest(), size, handle.type)
             await self._write(reference, _read_and_verify(handle.path, reference.digest))
         except OSError as error:
             raise Misuse(f"{handle.path} cannot be read: {error.strerror or error}") from error
@@ -131,6 +131,18 @@ class LargeValues:
         if digest.hexdigest() != reference.digest:
             raise Corrupt(f"a value of {reference.run} was changed in {self.storage}")
 
+    def _refer(
+        self, run: ExecutionId, key: Key | None, digest: str, size: int, content_type: str
+    ) -> Reference:
+        reference = Reference(run=run, digest=digest, bytes=size)
+        # msgspec omits a default only if it is the same object, and equal values need equal references.
+        if content_type != reference.type:
+            reference = replace(reference, type=content_type)
+        if self._keys is None:
+            return reference
+        key = key or self._keys.of(run)
+        return replace(reference, name=name_large(digest, run, key), key=key.name)
+
     async def _write(self, reference: Reference, pieces: AsyncIterable[bytes | memoryview]) -> None:
         path = file_of(reference.run, reference.name or reference.digest)
         if self._is_written(path):
@@ -148,14 +160,6 @@ class LargeValues:
         self._written.move_to_end(path)
         if len(self._written) > WRITTEN_KNOWN_MAX:
             self._written.popitem(last=False)
-
-
-def _refer(run: ExecutionId, key: Key | None, digest: str, size: int, content_type: str) -> Reference:
-    reference = Reference(run=run, digest=digest, bytes=size)
-    # msgspec omits a default only if it is the same object, and equal values need equal references.
-    if content_type != reference.type:
-        reference = replace(reference, type=content_type)
-    return reference if key is None else replace(reference, name=name_large(digest, run, key), key=key.name)
 
 
 async def _read_and_verify(path: str, expected: str) -> AsyncIterator[bytes]:
