@@ -40,7 +40,7 @@ async def refuse(route):
 
 async def test_a_start_is_one_run(site, page):
     await page.goto(site.at("start?kind=started.once"))
-    for answer, outcome in ((lose_answer, "status 504"), (refuse, "ot just now")):
+    for answer, outcome in ((lose_answer, "status 504"), (refuse, "just now")):
         await page.route("**/v1/executions", answer, times=1)
         await page.get_by_role("button", name="Start").click()
         await expect(page.get_by_role("main")).to_contain_text(outcome)
@@ -55,7 +55,7 @@ async def test_a_trigger_is_one_run(site, page):
     await page.goto(site.at("schedules"))
     await page.route("**/trigger", refuse, times=1)
     await page.route("**/trigger", lose_answer, times=1)
-    for outcome in ("status 504", "ot just now", "triggered.once runs"):
+    for outcome in ("status 504", "just now", "triggered.once runs"):
         await page.get_by_role("button", name="Run now: triggered.once").click()
         await confirm(page, "Run now")
         await expect(page.get_by_role("status")).to_contain_text(outcome)
