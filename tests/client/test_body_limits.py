@@ -11,13 +11,14 @@ import pytest
 import flowfabric
 from flowfabric import Client, SubmitManyFailed, Unavailable
 from flowfabric.client.joining import REFUSAL_KNOWN_S
-from flowfabric.contract.errors import PayloadTooLarge
+from flowfabric.contract import wire
+from flowfabric.contract.errors import Forbidden, PayloadTooLarge
 from flowfabric.contract.execution import ExecutionReadContext
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.stream import FrameInput, StreamAppend, StreamRead
 from tests.client.conftest import Served
-from tests.client.cutting import CuttingProxy, cutting
+from tests.client.cutting import Cut, CuttingProxy, cutting
 from tests.client.working import claim_one
 from tests.clock import Clock
 
@@ -101,3 +102,38 @@ async def test_nobody_there() -> None:
     async with flowfabric.connect("http://127.0.0.1:1") as ff:
         with pytest.raises(Unavailable, match="no server answers"):
             await ff.submit_many("count", [{"n": n} for n in range(5_000)])
+
+
+async def test_pieces_after_a_lost_reply_are_the_same_runs(proxy: CuttingProxy, client: Client) -> None:
+    """The batch is carried out, and its repetition meets a lower limit."""
+
+    def lower_limit(line: str, _: bytes) -> None:
+        if "batch" in line:
+            proxy.body_max = BODY_MAX
+
+    proxy.body_max, proxy.intercept = None, lower_limit
+    proxy.cut("/executions/batch", Cut.REPLY)
+    runs = await client.submit_many("count", [{"n": n, "text": "x" * 2_000} for n in range(20)])
+    assert proxy.refused
+    assert sorted([each.execution_id async for each in client.list()]) == sorted(run.id for run in runs)
+
+
+@pytest.mark.parametrize("is_split", [False, True])
+async def test_a_refusal_after_a_lost_reply(proxy: CuttingProxy, client: Client, is_split: bool) -> None:
+    """The token has lost its scope meanwhile. The error does not say to submit stored runs again."""
+    body = wire.encode_error(Forbidden(scope="submit"))
+    head = b"HTTP/1.1 403 Forbidden\r\ncontent-type: application/json\r\ncontent-length: %d\r\n\r\n"
+
+    def refuse(line: str, _: bytes) -> bytes | None:
+        if "batch" in line and is_split and proxy.count("batch") > 1:
+            proxy.body_max = BODY_MAX
+        return head % len(body) + body if proxy.count("batch") > 2 and "batch" in line else None
+
+    proxy.body_max, proxy.intercept = None, refuse
+    proxy.cut("/executions/batch", Cut.REPLY, times=2)
+    with pytest.raises(SubmitManyFailed) as caught:
+        await client.submit_many("count", [{"n": n, "text": "x" * 2_000} for n in range(20)])
+    (error,) = caught.value.exceptions
+    assert "the 20 from item 0 on may have been submitted" in error.message
+    made = [each.execution_id async for each in client.list()]
+    assert (sorted(error.details["execution_ids"]), bool(proxy.refused)) == (sorted(made), is_split)

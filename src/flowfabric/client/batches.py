@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
+
+from msgspec.structs import replace
 
 from flowfabric.client.progress import Report
+from flowfabric.client.resend import is_uncertain, lacks_id
 from flowfabric.contract import limits
-from flowfabric.contract.errors import FlowFabricError, OutcomeUnknown, PayloadTooLarge, from_code
+from flowfabric.contract.errors import FlowFabricError, PayloadTooLarge, from_code
 from flowfabric.contract.execution import (
     ExecutionCreate,
     ExecutionCreated,
@@ -16,6 +19,7 @@ from flowfabric.contract.execution import (
     ExecutionsCreated,
     ItemRefused,
 )
+from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.signal import (
     SignalAccepted,
     SignalDeliver,
@@ -91,24 +95,29 @@ async def create_all(
     Raises: what the first request failed with, when that means that no item was created.
     """
     outcomes: list[Outcome] = []
-    bytes_max = CHUNK_BYTES
+    items, bytes_max = [*items], CHUNK_BYTES
+    sent = 0  # the items before this place may be there, also without an outcome
     while len(outcomes) < len(items):
-        chunk = next_chunk(items, len(outcomes), count_max, bytes_max)
+        begin = len(outcomes)
+        chunk = next_chunk(items, begin, count_max, bytes_max)
         try:
             created = await create_many(ExecutionCreateMany(executions=tuple(chunk)))
-        except PayloadTooLarge as error:
+        except FlowFabricError as error:
+            if is_uncertain(error):  # smaller chunks must be the same runs
+                sent = max(sent, begin + len(chunk))
+                for at, run_id in enumerate(cast("list[str]", error.details.get("execution_ids", ())), begin):
+                    if run_id and lacks_id(items[at]):
+                        items[at] = replace(items[at], execution_id=ExecutionId(run_id))
+            if not isinstance(error, PayloadTooLarge):
+                if not outcomes and not sent:
+                    raise
+                return outcomes, _after_failure(error, items, begin, sent - begin)
             if len(chunk) > 1:
                 bytes_max = sum(map(request_bytes, chunk)) // 2
                 continue
-            outcomes.append(_at(error, len(outcomes)))
-        except FlowFabricError as error:
-            if not outcomes and not isinstance(error, OutcomeUnknown):
-                raise
-            return outcomes, _after_failure(error, items, len(outcomes), len(chunk))
+            outcomes.append(_at(error, begin))
         else:
-            outcomes += [
-                _outcome(result, len(outcomes) + number) for number, result in enumerate(created.results)
-            ]
+            outcomes += [_outcome(result, index) for index, result in enumerate(created.results, begin)]
         report(len(outcomes), len(items))
     return outcomes, None
 
@@ -122,9 +131,9 @@ def _outcome(result: ExecutionCreated | ExecutionDuplicate | ItemRefused, index:
 def _after_failure(
     error: FlowFabricError, items: Sequence[ExecutionCreate], begin: int, sent: int
 ) -> FlowFabricError:
-    """Say of a failure what it means for the items from `begin` on, of which so many were sent."""
+    """Say of a failure what it means for the items from `begin` on, of which so many may be there."""
     answered = f"The {begin} items before were answered; " if begin else ""
-    if not isinstance(error, OutcomeUnknown):
+    if sent <= 0:
         meaning = (
             f"{answered}the {len(items) - begin} from item {begin} on were not submitted: submit them again"
         )
@@ -138,6 +147,7 @@ def _after_failure(
             f"{answered}the {sent} from item {begin} on may have been submitted, later ones were not. So that nothing "
             "is there twice, submit these one by one, each with its `execution_id` from details['execution_ids']"
         )
+        error.details["execution_ids"] = [item.execution_id or "" for item in items[begin : begin + sent]]
     return type(error)(f"{error.message}. {meaning}", **{**error.details, "index": begin})
 
 

@@ -333,8 +333,9 @@ class HttpStores:
 
         try:
             reply = await self._until(wait_until + more_s + self._timeout_s, once, repeatable=repeatable)
-        except OutcomeUnknown as error:
-            resend.tell_ids(error, command)
+        except FlowFabricError as error:
+            if resend.is_uncertain(error):
+                resend.tell_ids(error, command)
             raise
         if isinstance(command, LeaseClaim):
             if is_again:

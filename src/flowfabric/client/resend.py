@@ -116,7 +116,12 @@ def with_ids(
     return command
 
 
-def tell_ids(error: OutcomeUnknown, command: msgspec.Struct) -> None:
+def is_uncertain(error: FlowFabricError) -> bool:
+    """Say whether a sending got no answer. A refusal of its repetition leaves its outcome open."""
+    return isinstance(error, OutcomeUnknown) or AFTER_UNKNOWN in error.details
+
+
+def tell_ids(error: FlowFabricError, command: msgspec.Struct) -> None:
     """Add to an unknown outcome under which ids to repeat it, where the client gave them."""
     if isinstance(command, ExecutionCreate) and command.execution_id is not None:
         error.details["execution_id"] = command.execution_id
