@@ -25,6 +25,7 @@ from flowfabric.client.run import Run, RunFrame
 from flowfabric.contract import wire
 from flowfabric.contract.errors import FlowFabricError, Misuse
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE
+from flowfabric.contract.states import TERMINAL_STATES
 from flowfabric.contract.stream import ATTEMPT_STARTED, step_and_try
 from flowfabric.engine.supervisor import Engine
 from flowfabric.worker import App, Worker
@@ -172,8 +173,9 @@ class _Events(Response):
                     for again in written_again:
                         yield again
                     if frame is None:
-                        state = (await self._run.state()).value
-                        yield _event(END, msgspec.json.encode(state), END)
+                        # After a rerun there is no end: the browser comes back for more.
+                        if (state := await self._run.state()) in TERMINAL_STATES:
+                            yield _event(END, msgspec.json.encode(state.value), END)
                         return
                     if frame.frame_type != ATTEMPT_STARTED:
                         yield _event(

@@ -13,6 +13,8 @@ from starlette.testclient import TestClient
 
 from flowfabric import App, Context, FlowFabricError, connect
 from flowfabric.fastapi import FlowFabric, answer_error, lifespan, run_events
+from flowfabric.testing import embedded
+from flowfabric.worker import Worker
 
 tasks = App("shop")
 
@@ -198,3 +200,36 @@ async def test_a_browser_that_leaves_is_no_error(called) -> None:
             sent = asyncio.Queue()
             await run_events(run, called=called)({"type": "http", "headers": []}, receive, sent.put)
         assert sent.get_nowait()["status"] == 200
+
+
+@tasks.task
+async def greet(ctx: Context) -> None:
+    await ctx.stream("hello")
+
+
+async def test_a_run_that_is_rerun_at_its_end_has_not_ended(monkeypatch) -> None:
+    """After `end` a browser never comes back."""
+
+    async def read(after: bytes | None) -> list[bytes]:
+        sent, headers = asyncio.Queue(), [(b"last-event-id", after)] if after else []
+        await run_events(run)({"type": "http", "headers": headers}, asyncio.Event().wait, sent.put)
+        return b"".join(sent.get_nowait().get("body", b"") for _ in range(sent.qsize())).splitlines()
+
+    async def rerun_after(command):
+        page = await tail(command)
+        if not page.frames and page.closed_at_ms is not None:
+            monkeypatch.undo()
+            await run.rerun()
+        return page
+
+    async with embedded() as ff:
+        async with Worker(ff.backend, tasks):
+            run = await ff.client.submit(greet)
+            await run.result()
+        tail = ff.client.stores.stream.tail
+        monkeypatch.setattr(ff.client.stores.stream, "tail", rerun_after)
+        first = await read(None)
+        assert first[1:] == [b'data: "hello"', b""]
+        async with Worker(ff.backend, tasks):
+            again = await read(first[0].removeprefix(b"id: "))
+        assert [line[6:] for line in again if b"data" in line] == [b"[]", b'"hello"', b'"completed"']

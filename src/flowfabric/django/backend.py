@@ -22,8 +22,9 @@ from django.utils.module_loading import import_string
 
 from flowfabric.client.blocking import BlockingClient, connect_sync
 from flowfabric.client.enqueueing import enqueue_sync
+from flowfabric.client.run import result_as_seen
 from flowfabric.client.running_dev import URL_VARIABLE
-from flowfabric.contract.errors import ExecutionNotFound, InvalidInput
+from flowfabric.contract.errors import ExecutionNotFound, ExecutionNotTerminal, InvalidInput
 from flowfabric.contract.states import PublicState
 from flowfabric.django.arguments import FlowFabricTask, build_input, options_of, policy_of
 from flowfabric.django.interface import (
@@ -178,7 +179,10 @@ class Backend(BaseTaskBackend):
             worker_ids=[each.worker_id for each in attempts],
         )
         if status == TaskResultStatus.SUCCESSFUL:
-            set_fields(result, _return_value=run.result())
+            try:
+                set_fields(result, _return_value=client.call(lambda ff: result_as_seen(ff.run(run.id), seen)))
+            except ExecutionNotTerminal:
+                return self._read_result(client, result_id)
         return result
 
 

@@ -11,14 +11,23 @@ from typing import Any, Final
 
 import msgspec
 
+from flowfabric.client.answering import choose, payload_of, send
 from flowfabric.client.facade import Client
 from flowfabric.contract import limits
-from flowfabric.contract.errors import Forbidden, OwnSubmission, Refused, WaitpointClosed, WaitpointNotFound
-from flowfabric.contract.execution import ExecutionSetTags
+from flowfabric.contract.errors import (
+    AboutChanged,
+    Forbidden,
+    OwnSubmission,
+    Refused,
+    WaitpointClosed,
+    WaitpointNotFound,
+)
+from flowfabric.contract.execution import ExecutionReadInfo, ExecutionSetTags
 from flowfabric.contract.flow import FlowListMembers
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.paging import pages
 from flowfabric.contract.relations import called_by
+from flowfabric.contract.signal import SignalAccepted
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.suspension import WaitpointInfo, WaitpointList, WaitpointRead
 
@@ -40,8 +49,6 @@ class Question(msgspec.Struct, frozen=True):
 
     execution_id: ExecutionId
     waitpoint: WaitpointInfo
-    answered: str
-    """The value of the run's tag `ANSWERED`."""
 
 
 class Questions:
@@ -68,7 +75,7 @@ class Questions:
             page = await self._ff.stores.suspension.list_waitpoints(WaitpointList(execution_id=run_id))
             answered = tags.get(ANSWERED, "")
             found += [
-                Question(run_id, each, answered)
+                Question(run_id, each)
                 for each in page.waitpoints
                 if each.digest
                 and (not only_awaited or page.awaited is None or each.key in page.awaited)
@@ -116,13 +123,15 @@ class Questions:
 
     async def answer(self, question: Question, action: object) -> None:
         """Decide as the user has, and have them asked no more. Raises `Forbidden` if this client may not decide."""
-        run, key = self._ff.run(question.execution_id), question.waitpoint.key
+        stores, run_id, shown = self._ff.stores, question.execution_id, question.waitpoint
         try:
-            if action == "accept" and await run.approve(key):
-                return
-            if action == "decline" and await run.reject(key):
-                return
-        except (WaitpointClosed, WaitpointNotFound):  # somebody else was faster
+            if action in ("accept", "decline"):
+                await choose(stores, run_id, shown.key)  # only a check: a rerun may ask something else there
+                name = "approved" if action == "accept" else "rejected"
+                reply = await send(stores, run_id, shown, name, payload_of(None), "")
+                if isinstance(reply, SignalAccepted) and reply.resumed:
+                    return
+        except (WaitpointClosed, WaitpointNotFound, AboutChanged):  # somebody else was faster
             return
         except OwnSubmission:  # it waits for somebody else
             pass
@@ -132,7 +141,10 @@ class Questions:
         await self._remember(question)
 
     async def _remember(self, question: Question) -> None:
-        answered = [*question.answered.split(), question.waitpoint.waitpoint_id][-ANSWERED_MAX:]
+        info = await self._ff.stores.execution.read_info(
+            ExecutionReadInfo(execution_id=question.execution_id)
+        )
+        answered = [*info.tags.get(ANSWERED, "").split(), question.waitpoint.waitpoint_id][-ANSWERED_MAX:]
         command = ExecutionSetTags(execution_id=question.execution_id, tags={ANSWERED: " ".join(answered)})
         try:
             await self._ff.stores.execution.set_tags(command)

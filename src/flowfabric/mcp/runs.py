@@ -37,9 +37,16 @@ from pydantic.alias_generators import to_camel
 
 from flowfabric.client.errors import RunEnded
 from flowfabric.client.facade import Client
-from flowfabric.client.run import Run
+from flowfabric.client.run import Run, result_as_seen
 from flowfabric.client.values import encode_json
-from flowfabric.contract.errors import ExecutionNotActive, FlowFabricError, Forbidden, Refused
+from flowfabric.contract.errors import (
+    ExecutionNotActive,
+    ExecutionNotTerminal,
+    FlowFabricError,
+    Forbidden,
+    OutcomeUnknown,
+    Refused,
+)
 from flowfabric.contract.execution import ExecutionSnapshot
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.transient import is_unanswered
@@ -180,6 +187,13 @@ class Runs(Extension):
                 with move_on_after(GIVEN_UP_WITHIN_S, shield=True), suppress(ExecutionNotActive):
                     await run.cancel("the client has given up the call")
                 raise
+            except FlowFabricError as error:
+                if is_unanswered(error):  # its own message may say to try again
+                    raise OutcomeUnknown(
+                        f"run {run.id} was started, but cannot be read now ({error.code}): another call would "
+                        "start a second one"
+                    ) from error
+                raise
 
     async def _call(self, task: AnyTask, arguments: dict[str, Any]) -> CallToolResult:
         try:
@@ -268,14 +282,13 @@ class Runs(Extension):
             status_message=said or (seen.waiting.message if seen.waiting is not None else None),
         )
         match seen.public_state:
-            case PublicState.COMPLETED:
-                task.status, task.result = "completed", _dump(_result(await run.result()))
-            case PublicState.FAILED | PublicState.EXPIRED | PublicState.SKIPPED:
-                task.status = "completed"
+            case PublicState.COMPLETED | PublicState.FAILED | PublicState.EXPIRED | PublicState.SKIPPED:
                 try:
-                    await run.result()
+                    task.status, task.result = "completed", _dump(_result(await result_as_seen(run, seen)))
                 except RunEnded as error:
-                    task.result = _dump(_error_result(error.message))
+                    task.status, task.result = "completed", _dump(_error_result(error.message))
+                except ExecutionNotTerminal:  # the client asks again
+                    pass
             case PublicState.CANCELLED:
                 task.status = "cancelled"
             case PublicState.SUSPENDED if _can_ask(ctx):

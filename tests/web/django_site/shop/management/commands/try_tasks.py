@@ -16,6 +16,7 @@ from django.db import InternalError, connection, transaction
 from django.test import RequestFactory, override_settings
 from django.utils import timezone
 
+from flowfabric.client.blocking import BlockingRun
 from flowfabric.contract.errors import ResourceExhausted
 from flowfabric.django.interface import TaskResult, TaskResultDoesNotExist
 from shop import jobs, tasks, views
@@ -56,6 +57,7 @@ class Command(BaseCommand):
         self.roll_back()
         self.share_connections()
         self.look()
+        self.look_during_a_rerun()
         self.look_at_others()
         self.end_in_every_way()
         self.count_by_arguments()
@@ -111,6 +113,21 @@ class Command(BaseCommand):
         later = tasks.ship.using(run_after=timezone.now() + timedelta(days=1), priority=-100).enqueue(3)
         assert tasks.ship.get_result(later.id).status == "READY"
         assert tasks.ship.get_backend().client.run(later.id).describe().priority == 0
+
+    def look_during_a_rerun(self) -> None:
+        """A result does not have the attempts of one end and the value of the next."""
+        first = ended(tasks.sees, tasks.sees.enqueue(number=4).id)
+        read_attempts = BlockingRun.attempts
+
+        def rerun_after(run: BlockingRun) -> object:
+            attempts = read_attempts(run)
+            run.rerun(expected_replay_count=0)
+            run.result()
+            return attempts
+
+        with patch.object(BlockingRun, "attempts", rerun_after):
+            seen = tasks.sees.get_result(first.id)
+        assert (seen.attempts, seen.return_value[0]) == (2, 2), (seen.attempts, seen.return_value)
 
     def look_at_others(self) -> None:
         """Runs of schedules have results and Django's default priority. Only a missing result "does not exist"."""
