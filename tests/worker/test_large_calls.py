@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from functools import partial
 
+import msgspec
 import pytest
 
 from flowfabric import App, Context
@@ -13,7 +14,7 @@ from flowfabric.client.facade import Client
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.suspension import SuspensionList
 from flowfabric.worker import Worker, calls
-from flowfabric.worker.history import read_history
+from flowfabric.worker.history import history_from, read_history
 from flowfabric.worker.history_check import play
 from tests.worker.rig import Rig, until
 from tests.worker.test_changed_steps import log_of
@@ -91,6 +92,45 @@ async def test_a_check_finds_a_new_name(rig: Rig, name: str) -> None:
     history = await read_history(rig.stores, run.id, (await rig.describe(run.id)).created_at_ms + 1_000)
     verdict = await asyncio.to_thread(play, history, version(name).tasks["book"])
     assert (verdict.outcome == "goes_on", "'old'" in verdict.message) == (name == "old", name == "new")
+
+
+@pytest.mark.parametrize("failed_attempts", [0, 1])
+@pytest.mark.parametrize("labels", [["a", "b"], ["a", "torn"], ["torn"]])
+async def test_a_check_looks_past_a_map(rig: Rig, labels: list[str], failed_attempts: int) -> None:
+    def mapping(name: str) -> App:
+        app = App("print")
+
+        @app.task(retries=0)
+        async def page(label: str) -> str:
+            if label == "torn":
+                raise ValueError(label)
+            return label
+
+        @app.task(retries=1, backoff="1ms")
+        async def book(ctx: Context) -> None:
+            pages = await ctx.map(page, labels, return_exceptions=True)
+            if ctx.attempt < failed_attempts:
+                raise ConnectionError
+            for number, each in enumerate(pages):
+                await ctx.step(f"{name} {number} {isinstance(each, str)}", render, "page")
+            await ctx.wait_for_signal("review")
+            await ctx.wait_for_signal("last")
+
+        return app
+
+    async with Worker(rig.stores, mapping("old")):
+        run = Client(rig.stores).run(await rig.submit("book"))
+        await answer(rig, run, "review")
+        await rig.until_state(run.id, PublicState.SUSPENDED)
+    read = await read_history(rig.stores, run.id, (await rig.describe(run.id)).created_at_ms + 1_000)
+    history = history_from(msgspec.json.encode(read))
+    assert history.attempt_index == failed_attempts
+    same, renamed = [
+        await asyncio.to_thread(play, history, mapping(name).tasks["book"]) for name in ("old", "new")
+    ]
+    assert (same.outcome, same.message) == ("goes_on", "waits for 'last'")
+    assert renamed.outcome == "fails"
+    assert "asks no more for 'old 0" in renamed.message
 
 
 async def test_a_step_in_its_place_runs_with_a_warning(rig: Rig) -> None:

@@ -32,11 +32,18 @@ from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG
 from flowfabric.contract.states import ATTEMPT_ENDED, TERMINAL_STATES, PublicState
 from flowfabric.contract.step import UNDOER, Journal, StepList
 from flowfabric.payloads.reading import read_steps
-from flowfabric.worker.members import read_members
+from flowfabric.worker.members import AT_ONCE, read_members
 from flowfabric.worker.step_records import is_large_call, with_large_calls
 
 CALLED_MAX: Final = limits.FLOW_PAGE_MAX
 """So many of the tasks that a run has called are read: of further ones nothing is compared."""
+
+
+class Member(msgspec.Struct, frozen=True, kw_only=True):
+    """A task of a failed `map`."""
+
+    info: MemberInfo
+    end: ResultUnion
 
 
 class Call(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,6 +55,8 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     """None for several together, such as those of `ctx.map`."""
     end: ResultUnion | None = None
     """How it has ended, if that is not among the steps."""
+    members: tuple[Member, ...] = ()
+    """Only of a failed `map` whose outcomes the handler got, and that were too large to store."""
 
 
 class History(msgspec.Struct, frozen=True, kw_only=True):
@@ -160,18 +169,38 @@ async def _read_called(stores: Stores, execution_id: ExecutionId, journal: Journ
 
     every = await read_members(stores, execution_id)
     members = [each for each in every if is_found(each.name, each.execution)][:CALLED_MAX]
-    return tuple(await asyncio.gather(*(_read_one(stores, each, kept) for each in members)))
+    return tuple(await asyncio.gather(*(_read_one(stores, each, kept, large) for each in members)))
 
 
-async def _read_one(stores: Stores, member: MemberInfo, kept: set[str]) -> Call:
+async def _read_one(stores: Stores, member: MemberInfo, kept: set[str], large: set[str]) -> Call:
     execution = member.execution
     found: Payload | None = None
     end: ResultUnion | None = None
     if execution.lane != FLOW_LANE:
         command = ExecutionReadContext(execution_id=execution.execution_id)
         found = (await read_context(stores, command)).input
-    # The outcomes of a failed `map` are with its members, which a history lacks: the task still waits for them.
+    # The outcomes of a failed `map` are with its members. Without them, the task still waits.
     is_in_members = execution.lane == FLOW_LANE and execution.public_state is PublicState.FAILED
-    if member.name not in kept and execution.public_state in TERMINAL_STATES and not is_in_members:
+    members = (
+        await _read_ends(stores, execution.execution_id) if is_in_members and member.name in large else ()
+    )
+    has_ended = bool(members) if is_in_members else execution.public_state in TERMINAL_STATES
+    if member.name not in kept and has_ended:
         end = await read_result(stores, ExecutionReadResult(execution_id=execution.execution_id))
-    return Call(execution_id=execution.execution_id, name=member.name, input=found, end=end)
+    return Call(execution_id=execution.execution_id, name=member.name, input=found, end=end, members=members)
+
+
+async def _read_ends(stores: Stores, flow_id: ExecutionId) -> tuple[Member, ...]:
+    """Read the tasks of a `map` with their ends; none if one has not ended."""
+
+    async def read(info: MemberInfo) -> Member:
+        command = ExecutionReadResult(execution_id=info.execution.execution_id)
+        return Member(info=info, end=await read_result(stores, command))
+
+    tasks = [each for each in await read_members(stores, flow_id) if not each.is_flow]
+    if any(each.execution.public_state not in TERMINAL_STATES for each in tasks):
+        return ()
+    found: list[Member] = []
+    for start in range(0, len(tasks), AT_ONCE):
+        found += await asyncio.gather(*map(read, tasks[start : start + AT_ONCE]))
+    return tuple(found)

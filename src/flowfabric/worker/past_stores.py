@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from flowfabric.contract.errors import AboutChanged, FlowNotFound, Misuse
 from flowfabric.contract.execution import ExecutionContext, ResultUnion
-from flowfabric.contract.flow import FlowCall, FlowCalled
+from flowfabric.contract.flow import FlowCall, FlowCalled, FlowListMembers, MemberPage
 from flowfabric.contract.relations import end_key
 from flowfabric.contract.signal import SignalInfo
 from flowfabric.contract.step import Journal, StepsStored
@@ -32,12 +32,15 @@ class PastStores:
         self._waitpoints: dict[str, WaitpointInfo] = {each.key: each for each in history.journal.waitpoints}
         self.called: dict[str, Call] = {each.name: each for each in history.called}
         """The latest call of each name."""
+        self._ends: dict[str, ResultUnion | None] = {each.execution_id: each.end for each in history.called}
+        for call in history.called:
+            self._ends.update((each.info.execution.execution_id, each.end) for each in call.members)
         self.submitted: list[str] = []
         """The names of tasks that it starts now, and does not wait for."""
         self.step: SimpleNamespace = SimpleNamespace(list=self._list_steps, store=self._store_steps)
         self.signal: SimpleNamespace = SimpleNamespace(list=self._list_signals)
         self.suspension: SimpleNamespace = SimpleNamespace(create_waitpoint=self._create_waitpoint)
-        self.flow: SimpleNamespace = SimpleNamespace(call=self._call, list_members=_refuse_members)
+        self.flow: SimpleNamespace = SimpleNamespace(call=self._call, list_members=self._list_members)
         self.execution: SimpleNamespace = SimpleNamespace(
             read_context=self._read_context, read_result=self._read_result
         )
@@ -92,12 +95,12 @@ class PastStores:
         )
 
     async def _read_result(self, command: Any) -> ResultUnion:
-        for each in self._history.called:
-            if each.execution_id == command.execution_id and each.end is not None:
-                return each.end
+        if (end := self._ends.get(command.execution_id)) is not None:
+            return end
         return await asyncio.get_running_loop().create_future()  # it has not ended
 
-
-async def _refuse_members(_: object) -> None:
-    """A history does not have the members of a workflow, so its failure stays unexplained."""
-    raise FlowNotFound
+    async def _list_members(self, command: FlowListMembers) -> MemberPage:
+        for call in self._history.called:
+            if call.execution_id == command.flow_id and call.members:
+                return MemberPage(members=tuple(each.info for each in call.members), next_cursor=None)
+        raise FlowNotFound  # so the failure of any other workflow stays unexplained
