@@ -5,13 +5,16 @@ Commands and replies are those of the contract, so that a handler's context does
 
 from __future__ import annotations
 
+import os
 import struct
 from collections.abc import Iterable
 from typing import Any, Final, get_args
 
 import msgspec
 
-from flowfabric.contract.errors import FlowFabricError, from_code
+from flowfabric.contract.command import Command
+from flowfabric.contract.errors import FlowFabricError, InvalidInput, from_code
+from flowfabric.contract.field_types import converter_of
 from flowfabric.contract.lease import Lease
 from flowfabric.contract.operations import OPERATIONS
 from flowfabric.payloads.reading import KeyMissing, ValueMissing
@@ -22,8 +25,8 @@ from flowfabric.worker.handing_back import Past
 from flowfabric.worker.instants import LONG_AGO, Instant
 
 HEAD: Final = struct.Struct("!I")
-_WITHOUT_CODE: Final = {kind.__name__: kind for kind in (KeyMissing, ValueMissing)}
-"""Errors that leave a run to another worker. Their code is that of `Corrupt`, which fails it."""
+_WITHOUT_CODE: Final = {kind.__name__: kind for kind in (KeyMissing, ValueMissing, FlowFabricError)}
+"""Errors that their code does not name. The first two leave a run to another worker, where `Corrupt` would fail it."""
 
 
 class Source(msgspec.Struct, frozen=True, kw_only=True):
@@ -120,14 +123,39 @@ def pack(message: ToProcess | ToWorker) -> bytes:
     return HEAD.pack(len(data)) + data
 
 
-def call_of(number: int, operation: str, command: msgspec.Struct) -> Call:
-    """Write a command as a call."""
-    return Call(number=number, operation=operation, command=_ENCODER.encode(command))
+def escape_path(path: str | None) -> str | None:
+    """Return a path as text that can be sent. One that is not UTF-8 becomes a NUL and its bytes in hex."""
+    is_text = path is None or path == path.encode(errors="replace").decode()
+    return path if path is None or is_text else "\0" + os.fsencode(path).hex()
+
+
+def unescape_path(text: str) -> str:
+    """Return the path for the text of `escape_path`."""
+    return os.fsdecode(bytes.fromhex(text[1:])) if text.startswith("\0") else text
+
+
+def call_of(number: int, operation: str, command: Command) -> Call:
+    """Write a command as a call. Its limits are the worker's to check, after it has put large values aside.
+
+    Raises: `Refused` for a value that no store would take either.
+    """
+    converter_of(type(command))(command)
+    try:
+        return Call(number=number, operation=operation, command=_ENCODER.encode(command))
+    except (TypeError, ValueError, OverflowError) as error:
+        command.check()  # it names the field
+        raise InvalidInput(f"{operation}: {error}") from None
 
 
 def command_of(call: Call) -> Any:
-    """Read the command of a call."""
-    return msgspec.msgpack.decode(call.command, type=OPERATIONS[call.operation].command)
+    """Read the command of a call.
+
+    Raises: `InvalidInput`.
+    """
+    try:
+        return msgspec.msgpack.decode(call.command, type=OPERATIONS[call.operation].command)
+    except msgspec.ValidationError as error:
+        raise InvalidInput(f"{call.operation}: {error}") from None
 
 
 def answer_of(number: int, reply: msgspec.Struct | FlowFabricError) -> Answer:
