@@ -82,6 +82,16 @@ def test_a_task_may_leave_and_remove_the_working_directory(tmp_path: Path) -> No
         assert found.stop() == 0
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="other file systems refuse such names")
+def test_the_name_of_a_folder_need_not_be_utf_8(tmp_path: Path) -> None:
+    (folder := tmp_path / "caf\udce9").mkdir()
+    program = APP + WANDERING.replace("return before", "return ascii(before)")
+    with dev(folder, app=program) as found:
+        assert answer("submit", "apart", "--wait", cwd=folder)["result"] == ascii(str(folder))
+        assert answer("admin", "fsck", cwd=folder)["executions"] == 1
+        assert found.stop() == 0
+
+
 def test_dev_survives_an_app_that_does_not_load(tmp_path: Path) -> None:
     """An app saved with a mistake is reported with its place, and what was loaded before goes on."""
     with dev(tmp_path) as found:

@@ -37,7 +37,7 @@ def kind_of(url: str) -> str | None:
 
 def file_name(path: str) -> str:
     """Return the file of a SQLite URL's path, which no shell has expanded. A file with the literal name keeps it."""
-    name = unquote(path)
+    name = unquote(path, errors="surrogateescape")  # names of files are bytes, and need not be UTF-8
     if os.path.lexists(name):
         return name
     name = name.strip()

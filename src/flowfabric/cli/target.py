@@ -137,4 +137,4 @@ def file_of(url: str) -> Path | None:
 
 def url_of(path: Path) -> str:
     """Return the URL of the store in a file, whatever characters its path has."""
-    return f"sqlite:///{quote(str(path.absolute()))}"
+    return f"sqlite:///{quote(bytes(path.absolute()))}"

@@ -142,7 +142,7 @@ def _sqlite(said: Said | None) -> str:
     name, text = said
     if "\x00" in text or text.endswith("/"):
         raise misuse(name, "names no file")
-    return "sqlite:///" + quote(text, safe="/:")
+    return "sqlite:///" + quote(text, safe="/:", errors="surrogateescape")
 
 
 # Valkey -----------------------------------------------------------------------------------------------------------
