@@ -218,7 +218,8 @@ class View:
         if parent is None or parent.definition.created_at_ms <= subject.definition.created_at_ms:
             return parent
         children = parent.relations.children
-        if not children and parent.definition.lane == FLOW_LANE:  # it may be written after its member
+        is_new = not (children or parent.relations.has_begun) and subject.record.started_at_ms is None
+        if is_new and parent.definition.lane == FLOW_LANE:  # it may be written after its member
             return parent
         is_listed = number < children and subject.id in self.ids(
             parent, DocumentKind.CHILD, number, number + 1

@@ -241,6 +241,22 @@ async def test_a_kept_member_is_no_part_of_the_next_workflow_with_that_id(world:
     assert await state(world, flow) == "completed"
 
 
+async def test_a_kept_member_is_no_part_of_an_empty_workflow_with_that_id(world: World) -> None:
+    """That one counts neither the rerun nor its end."""
+    flow = await flow_id(world)
+    kept = member("a", policy=policy(retention_ms=2 * MONTH_MS))
+    (former,) = (await world.flow.create(flow_id=flow, flow_kind="f", members=(kept,))).members
+    await run(world)
+    await world.advance(MONTH_MS)
+    await world.flow.create(flow_id=flow, flow_kind="f")
+    await world.execution.replay(former)
+    await world.execution.fail(await world.claim_one(), failure_class=FailureClass.PERMANENT)
+    await world.advance(0)
+    assert not any((await world.flow.seal(flow_id=flow)).counts.values())
+    await world.advance(0)
+    assert await state(world, flow) == "completed"
+
+
 async def test_no_rerun_while_retention_removes_a_workflow(world: World) -> None:
     """Its members are due at the same time, and one of them may go first."""
     flow = await flow_id(world)
