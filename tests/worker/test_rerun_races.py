@@ -78,16 +78,20 @@ async def books(ctx: Context, number: int) -> None:
     raise PermanentError("full")
 
 
-async def test_a_result_stays_while_its_user_is_undone(ff: Lab) -> None:
-    """The undoing starts the task once more, with that result as its input."""
+@pytest.mark.parametrize("is_rerun", [False, True])
+async def test_a_result_stays_while_its_user_is_undone(ff: Lab, is_rerun: bool) -> None:
+    """The undoing starts the task once more, with that result as its input. A rerun of the user waits for it."""
     flow = app.workflow("trip")
     run = await ff.submit(flow.add(books, flow.add(count, []).result))
     await ff.advance(minutes=1)
     members = (await ff.backend.flow.list_members(FlowListMembers(flow_id=run.id))).members
     rerun = ExecutionReplay(execution_id=members[0].execution.execution_id)
+    if is_rerun:
+        await run.cancel()
+        await ff.backend.execution.replay(ExecutionReplay(execution_id=run.id))
     with pytest.raises(ExecutionNotTerminal, match="is being undone"):
         await ff.backend.execution.replay(rerun)
-    await ff.advance(hours=2)
+    await ff.advance(hours=3)
     assert (await ff.backend.execution.replay(rerun)).replay_count == 1
 
 

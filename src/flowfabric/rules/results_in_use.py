@@ -51,14 +51,16 @@ def _check(view: View, source: Subject, start: int, stop: int) -> list[Execution
         if is_flow(other):
             if other.is_ended and other.relations.answer is None:
                 showing.append(other.id)
-        elif has_started(other) and (not other.is_ended or other.relations.undoing or is_undo_due(other)):
+        elif why := _describe_use(other):
             edges = view.upstreams(other, 0, other.relations.upstreams)
             if any(edge.into and edge.uuid == uuid for edge in edges):
-                # The undoing starts the task once more, with its input.
-                why = (
-                    "is being undone: wait for that"
-                    if other.is_ended
-                    else "is under way: wait for that run, or cancel it"
-                )
                 raise ExecutionNotTerminal(f"its result is in the input of {other.id}, which {why}")
     return showing
+
+
+def _describe_use(task: Subject) -> str:
+    """Say why a task needs its input to stay the same; empty if it does not."""
+    # An undoing starts the task once more, with its input, also when a rerun waits for that undoing.
+    if task.relations.undoing or (has_started(task) and is_undo_due(task)):
+        return "is being undone: wait for that"
+    return "is under way: wait for that run, or cancel it" if has_started(task) and not task.is_ended else ""
