@@ -158,6 +158,18 @@ def test_a_valkey_that_ignored_its_snapshot_has_no_store(tmp_path: Path) -> None
     assert "there is no store at" in done.stderr and "flowfabric admin restore" in done.stderr
 
 
+@pytest.mark.parametrize("cut", [0, 3])
+def test_an_append_only_file_that_is_cut_short_is_named(tmp_path: Path, cut: int) -> None:
+    with ValkeyServer(tmp_path / "a") as server:
+        asyncio.run(delay_some(server.url, 2))
+    (log,) = (folder := tmp_path / "a" / "appendonlydir").glob("*.incr.aof")
+    os.truncate(log, log.stat().st_size - cut)
+    with ValkeyServer(tmp_path / "b") as fresh:
+        done = flowfabric("admin", "restore", folder, "--store", fresh.url)
+    assert "restored" in done.stdout
+    assert ("ends in the middle of a write" in done.stderr) == bool(cut)
+
+
 def test_no_backup_changes_nothing(tmp_path: Path) -> None:
     """A file that is no backup, and a log left from the lost store, are refused before anything is written."""
     (tmp_path / "text").write_text("not a store")

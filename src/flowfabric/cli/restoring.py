@@ -168,6 +168,11 @@ async def _load_backups(sources: Sequence[Path]) -> AsyncGenerator[list[str]]:
             server = ValkeyServer(place, options=await asyncio.to_thread(_lay, source.absolute(), place))
             stack.callback(server.stop)
             await asyncio.to_thread(server.start, timeout_s=LOAD_TIMEOUT_S)
+            if b"aof-load-truncated" in (place / server.log_name).read_bytes():
+                output.note(
+                    f"{source} ends in the middle of a write, which is left out. That is normal after a crash, or "
+                    "for a copy of a running server. Otherwise the copy was cut short, and lacks all later writes"
+                )
             urls.append(server.url)
         yield urls
 
