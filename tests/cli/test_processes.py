@@ -84,7 +84,7 @@ def test_a_task_may_leave_and_remove_the_working_directory(tmp_path: Path) -> No
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other file systems refuse such names")
 def test_the_name_of_a_folder_need_not_be_utf_8(tmp_path: Path) -> None:
-    (folder := tmp_path / "caf\udce9").mkdir()
+    (folder := tmp_path / "bl\udce9").mkdir()
     program = APP + WANDERING.replace("return before", "return ascii(before)")
     with dev(folder, app=program) as found:
         assert answer("submit", "apart", "--wait", cwd=folder)["result"] == ascii(str(folder))

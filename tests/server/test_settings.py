@@ -196,7 +196,7 @@ def test_empty_is_unset() -> None:
         ({"FF_SQLITE_PATH": "/data/ff.db"}, "sqlite:////data/ff.db"),
         ({"FF_SQLITE_PATH": ":memory:"}, "sqlite:///:memory:"),
         ({"FF_SQLITE_PATH": "what? 100%.db"}, "sqlite:///what%3F%20100%25.db"),
-        ({"FF_SQLITE_PATH": "caf\udce9/a.db"}, "sqlite:///caf%E9/a.db"),
+        ({"FF_SQLITE_PATH": "bl\udce9/a.db"}, "sqlite:///bl%E9/a.db"),
         ({"FF_BACKEND": "SQLite", "FF_SQLITE_PATH": "a.db"}, "sqlite:///a.db"),
         ({"FF_BACKEND": "sqlite", "FF_STORE": "sqlite:///b.db"}, "sqlite:///b.db"),
         ({"FF_BACKEND": "Valkey"}, "valkey://localhost:6379/0"),

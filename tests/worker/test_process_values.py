@@ -36,7 +36,7 @@ class Level(enum.IntEnum):
 
 
 VALUES = [
-    *("a", Text("b"), "caf\udce9", b"c", 3, Whole(1), Level.LOW, 2**70, 1.0, Real(1), 1.5, float("nan")),
+    *("a", Text("b"), "bl\udce9", b"c", 3, Whole(1), Level.LOW, 2**70, 1.0, Real(1), 1.5, float("nan")),
     *(decimal.Decimal(1), True, None, ["a"], object),
 ]
 
@@ -147,7 +147,7 @@ def test_a_process_ends_at_a_message_of_another_version() -> None:
     assert b"worker_not_understood" in done.stderr
 
 
-@pytest.mark.parametrize("path", ["", "a.py", "/srv/café/app.py:app", "/srv/caf\udce9/app.py"])
+@pytest.mark.parametrize("path", ["", "a.py", "/srv/café/app.py:app", "/srv/bl\udce9/app.py"])
 def test_a_path_arrives_as_it_is(path: str) -> None:
     sent = link.pack(link.Unloadable(link.escape_path(path)))
     assert link.unescape_path(link.TO_WORKER.decode(sent[link.HEAD.size :]).message) == path
