@@ -84,6 +84,14 @@ def test_dev_on_a_server_of_its_own(tmp_path: Path, beside: str) -> None:
         assert answer("wait", run, cwd=tmp_path)["result"] == "awake"
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="other file systems refuse such names")
+def test_a_server_in_a_folder_whose_name_is_not_utf_8(tmp_path: Path, beside: str) -> None:
+    (folder := tmp_path / "bl\udce9").mkdir()
+    with dev(folder, "--store", beside) as found:
+        assert found.stop() == 0
+    discard(folder)
+
+
 def test_kills_of_the_dev_and_of_its_server(tmp_path: Path, beside: str) -> None:
     """A killed dev takes its server along. A killed server is started again. Both keep the acknowledged runs."""
     with dev(tmp_path, "--store", beside) as found:

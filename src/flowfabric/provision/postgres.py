@@ -216,8 +216,8 @@ class PostgresServer(LoopbackServer):
     def serves(self) -> bool:
         """Say whether it accepts connections, its data recovered."""
         try:
-            lines = (self.data / "postmaster.pid").read_text().splitlines()
-        except (OSError, UnicodeDecodeError):
+            lines = (self.data / "postmaster.pid").read_text(errors="replace").splitlines()
+        except OSError:
             return False
         return len(lines) > READY_LINE and lines[0] == str(self.pid) and lines[READY_LINE].strip() == "ready"
 
@@ -251,6 +251,7 @@ class PostgresServer(LoopbackServer):
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 text=True,
+                errors="replace",
                 timeout=MAKE_TIMEOUT_S,
                 env=_environment(),
                 user=user.uid,

@@ -98,7 +98,7 @@ def place_for(wanted: Path, user: User) -> Path:
         _sweep(shared)
         made = Path(tempfile.mkdtemp(prefix=ELSEWHERE, dir=shared))
         wanted.symlink_to(made)
-        (made / ORIGIN).write_text(str(wanted.absolute()))
+        (made / ORIGIN).write_bytes(bytes(wanted.absolute()))
     give(made, user)
     return made
 
@@ -108,8 +108,8 @@ def _sweep(shared: Path) -> None:
     temporary = (*SHARED, tempfile.gettempdir())
     for made in shared.glob(f"{ELSEWHERE}*"):
         try:
-            origin = Path((made / ORIGIN).read_text())
-        except (OSError, UnicodeDecodeError):
+            origin = Path(os.fsdecode((made / ORIGIN).read_bytes()))
+        except OSError:
             continue
         if any(origin.is_relative_to(folder) for folder in temporary) and origin.resolve() != made.resolve():
             shutil.rmtree(made, ignore_errors=True)
