@@ -9,7 +9,7 @@ from typing import Any
 
 import anyio
 
-from flowfabric import Paused, StepFailed
+from flowfabric import Paused, PermanentError, StepFailed
 from flowfabric.deadlines import drop_error
 from tests.simulator.history import History
 from tests.simulator.loop import now
@@ -70,7 +70,7 @@ class Branching:
 
         try:
             return [*await asyncio.gather(*map(branch, item["items"])), ended]
-        except StepFailed:
+        except (StepFailed, PermanentError):
             self.note("leaves_behind")
             raise
 
