@@ -1,5 +1,6 @@
 """Encrypted values on their less common ways: summaries, schedules, repeated batches, and pieces in a bucket."""
 
+import asyncio
 from random import Random
 
 import msgspec
@@ -14,7 +15,7 @@ from flowfabric.contract.payloads import Payload
 from flowfabric.contract.stream import StreamReadSummary
 from flowfabric.engine.timers import run_due
 from flowfabric.payloads.keys import new_key
-from flowfabric.payloads.settings import large_values
+from flowfabric.payloads.settings import FROM, large_values
 from flowfabric.payloads.storage import PIECE_BYTES
 from flowfabric.worker import Worker
 from tests.payloads.conftest import at_s3, working, write_keys
@@ -28,6 +29,34 @@ app = App("letters")
 async def write(ctx: Context, name: str) -> None:
     await ctx.stream({"to": name, "pages": {"done": 1, "left": 2}, "note": "a"}, mode="summary")
     await ctx.stream({"pages": {"left": None}, "note": "__ff_null__"}, mode="summary")
+
+
+@app.task
+async def chooses(ctx: Context, name: str) -> list[str]:
+    async def turn(value: str) -> str:
+        return await ctx.step(ctx.unique_name("turn"), str, value)
+
+    async def later() -> str:
+        for _ in range(3):
+            await asyncio.sleep(0)  # sleeps: for a round, so that the race has begun
+        return await turn("b")
+
+    async def at_once() -> str:
+        return ctx.unique_name("turn")
+
+    branches = {"a": at_once(), "late": "1h"} if len(name) > 1 else {"a": turn("a")}
+    (_, chosen), other = await asyncio.gather(ctx.first(name, **branches), later())
+    if not ctx.is_resumed:
+        await ctx.delay("1ms")
+    return [chosen, other]
+
+
+@pytest.mark.parametrize(("name", "chosen"), [("r", "a"), ("r" * 475, "turn")], ids=["step", "at once"])
+async def test_a_choice_outside_of_the_store_lets_no_branch_overtake(name, chosen, folder, monkeypatch):
+    """That branch would take the number, and so the result, of the winner's step."""
+    monkeypatch.setenv(FROM, "1")
+    async with opened() as (_, backend), Worker(backend, app):
+        assert await (await Client(backend).submit(chooses, name)).result(timeout="20s") == [chosen, "b"]
 
 
 async def test_summaries_schedules_and_batches(keys, tmp_path, monkeypatch):

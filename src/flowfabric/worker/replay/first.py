@@ -20,11 +20,12 @@ import msgspec
 
 from flowfabric.client.durations import Duration, instant_ms, milliseconds
 from flowfabric.contract.errors import Misuse
-from flowfabric.contract.step import StepDone, short_name
+from flowfabric.contract.step import StepDone
 from flowfabric.deadlines import cancels_of
 from flowfabric.worker.branches import ROUNDS_BEFORE_PAUSE
 from flowfabric.worker.errors import PermanentError
 from flowfabric.worker.held_calls import give_up
+from flowfabric.worker.step_records import names_of_choice
 
 if TYPE_CHECKING:
     from flowfabric.worker.steps import Steps
@@ -96,7 +97,7 @@ async def first(
     steps: Steps, name: str, branches: Mapping[str, Awaitable[Any] | Time], sleep: Sleep
 ) -> tuple[str, Any]:
     """Return the label and the result of the branch that ends first, or raise its error."""
-    entry, at_once = f"first of {name}", short_name(f"first of {name}") + ": at once"
+    entry, at_once = names_of_choice(name)
     pending: list[object] = [each for each in (name, *branches.values()) if inspect.isawaitable(each)]
     try:
         _check(name, entry, branches)
