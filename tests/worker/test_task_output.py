@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from flowfabric import App, Context, SyncContext
 from flowfabric.contract.attempt import AttemptReadLog
 from flowfabric.contract.limits import LOG_LINE_BYTES_MAX
+from flowfabric.contract.suspension import SuspensionResume
 from flowfabric.testing import Lab
 from flowfabric.worker import Worker, task_output
 from tests.worker.rig import Rig
@@ -105,6 +107,16 @@ async def rounds(ctx: Context, left: int = 2) -> None:
         await ctx.begin_anew(left=left - 1)
 
 
+@app.task
+async def beside(ctx: Context) -> None:
+    async def talk() -> None:
+        await ctx.progress(1)
+        ctx.log.info("line")
+
+    await asyncio.gather(ctx.wait_for_signal("go"), talk())
+    ctx.log.info("line")
+
+
 @pytest.fixture
 def flowfabric_app() -> App:
     return app
@@ -116,6 +128,17 @@ async def test_each_round_has_its_lines(ff: Lab) -> None:
     await run.result()
     page = await ff.backend.attempt.read_log(AttemptReadLog(execution_id=run.id, attempt_index=0))
     assert [line.text for line in page.lines] == 3 * ["round"]
+
+
+async def test_a_wait_that_stays_open_repeats_no_line_of_another_branch(ff: Lab) -> None:
+    run = await ff.submit(beside)
+    await ff.advance(minutes=1)
+    await ff.backend.suspension.resume(SuspensionResume(execution_id=run.id))
+    await ff.advance(minutes=1)
+    await run.signal("go")
+    await run.result()
+    page = await ff.backend.attempt.read_log(AttemptReadLog(execution_id=run.id, attempt_index=0))
+    assert [line.text for line in page.lines] == 2 * ["line"]
 
 
 @pytest.mark.parametrize("task", [waits, waits_in_thread], ids=lambda task: task.name)
