@@ -126,7 +126,10 @@ async def impatient(ctx: Context, goes_on_with: str) -> list[str]:
 
     async def branch() -> None:
         await ctx.step("second", note, "second", 2)
+        await ctx.progress(50)
         seen.append("second")
+        while ctx.is_resumed and goes_on_with == "reports":
+            await ctx.progress(50)
         if ctx.is_resumed:
             await (ctx.step("new", note, "new") if goes_on_with == "step" else asyncio.Event().wait())
 
@@ -139,10 +142,22 @@ async def impatient(ctx: Context, goes_on_with: str) -> list[str]:
     return [*seen, "cancelled" if task.cancelled() else "finished"]
 
 
-@pytest.mark.parametrize("goes_on_with", ["step", "event"])
-async def test_a_cancel_at_a_replay_follows_the_stored_result(ff: Lab, goes_on_with: str) -> None:
+@pytest.mark.parametrize(
+    ("goes_on_with", "store_s"), [("step", 0), ("event", 0), ("step", 3), ("event", 3), ("reports", 3)]
+)
+async def test_a_cancel_at_a_replay_follows_the_stored_result(
+    ff: Lab, goes_on_with: str, store_s: int, monkeypatch
+) -> None:
+    """A slow store does not make it come sooner, and endless reports do not keep it off."""
+    progress = ff.backend.execution.progress
+
+    async def report_slowly(command: Any) -> Any:
+        await asyncio.sleep(store_s)  # sleeps: by virtual time
+        return await progress(command)
+
+    monkeypatch.setattr(ff.backend.execution, "progress", report_slowly)
     run = await ff.submit(impatient, goes_on_with)
-    await ff.advance(seconds=5)
+    await ff.advance(seconds=10)
     await run.signal("review")
     assert await run.result() == ["second", "cancelled"]
     assert happened == ["first", "second"]

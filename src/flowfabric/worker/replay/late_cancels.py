@@ -1,6 +1,7 @@
 """A cancel of a task that waits for a stored result is put off: the handler got that result before.
 
-The cancel takes effect when the task begins something new, or `CANCELS_WITHIN_S` after the result.
+The cancel takes effect when the task begins something new, or `CANCELS_WITHIN_S` after the result. Instant calls take no
+time, so it waits for them: else the speed of the store would decide how far the task gets.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ from flowfabric.worker.replay.turns import stored_turn
 
 CANCELS_WITHIN_S: Final = 1.0
 """How much later than before a handler may cancel the same step again."""
+CALLS_WITHIN_S: Final = 60.0
+"""How long a cancel waits for instant calls. A task may make them until it is cancelled."""
 
 
 class LateCancels:
@@ -48,8 +51,12 @@ class LateCancels:
         if self._tasks and self._take(asyncio.current_task()):
             raise asyncio.CancelledError
 
-    def _cancel_again(self, task: asyncio.Task[Any]) -> None:
-        if self._take(task):
+    def _cancel_again(self, task: asyncio.Task[Any], waited_s: float = 0.0) -> None:
+        if task in self._tasks and self._sequencer.has_calls and waited_s < CALLS_WITHIN_S:
+            task.get_loop().call_later(
+                CANCELS_WITHIN_S, self._cancel_again, task, waited_s + CANCELS_WITHIN_S
+            )
+        elif self._take(task):
             task.uncancel()
             task.cancel()
 

@@ -276,10 +276,15 @@ class Sequencer:
             await released
         return value
 
+    @property
+    def has_calls(self) -> bool:
+        """Whether an instant call has yet to return."""
+        return bool(self._busy or self._calls)
+
     async def _end_calls(self) -> None:
         """Let the instant calls return, and the ones that follow on them."""
         for _ in range(CALL_ROUNDS_MAX):
-            if not self._busy and not self._calls:
+            if not self.has_calls:
                 return
             while self._busy:
                 await (self._store_notes() if self._notes else self._is_woken_within(None))
@@ -515,7 +520,7 @@ class Sequencer:
         stored = await self._write(batch := pop_batch(self._unstored))
         if self._countdown is not None:
             await self._countdown
-        if self._busy or self._calls:
+        if self.has_calls:
             await self._end_calls()
         # The large result of a call that was rerun is noted again, and has had its turn.
         names = (step.name.removesuffix(name_came("")) for step, _ in batch if step)
