@@ -1,7 +1,7 @@
 """A cancel of a task that waits for a stored result is put off: the handler got that result before.
 
-The cancel takes effect when the task begins something new, or `CANCELS_WITHIN_S` after the result. Instant calls take no
-time, so it waits for them: else the speed of the store would decide how far the task gets.
+The cancel takes effect when the task begins something new, or `CANCELS_WITHIN_S` after the result. Instant calls take
+no time, so it waits for them: else the speed of the store would decide how far the task gets.
 """
 
 from __future__ import annotations
