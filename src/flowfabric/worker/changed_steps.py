@@ -26,7 +26,7 @@ from flowfabric.worker.step_names import name_for_step
 from flowfabric.worker.step_records import (
     check_is_text,
     is_budget_question,
-    name_given_up,
+    may_be_passed_by,
     tried_name,
 )
 from flowfabric.worker.steps import Steps, instantly
@@ -217,10 +217,7 @@ def is_skipped(steps: Steps, kept: StoredJournal, name: str) -> bool:
     if step is None or not is_handlers(step) or steps.was_requested(base) or base in steps.decided:
         return False
     is_optional = name in kept.begun_after_failures or name_inside(name) in kept.steps
-    # It was cancelled while it was being stored, so this start may cancel it before it begins.
-    is_optional |= kept.steps.get(name_given_up(name, 1), step).number > step.number
-    is_optional |= name.startswith("first of ") and name.endswith(": at once")  # no work was done for it
-    return not is_optional
+    return not (is_optional or may_be_passed_by(step, kept.steps))
 
 
 def is_handlers(step: StepInfo) -> bool:
