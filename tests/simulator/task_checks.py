@@ -161,6 +161,8 @@ def check_repeated_steps(outcome: Outcome, history: History) -> None:
     succeeded = {(note.run, note.name, note.number) for note in history.notes["did"]}
     interrupted = {each.execution_id for each in history.requested("execution.fail") if not each.fence}
     interrupted |= {note.run for note in history.notes["cuts"]}
+    releases = [*history.called("lease.release")][::-1]
+    released = {(each.command.execution_id, each.command.fence.lease_epoch): each.began for each in releases}
     latest: dict[tuple[str, str], Any] = {}
     for note in history.notes["begin"]:
         step, run = (note.run, note.name), outcome.runs.get(note.run)
@@ -178,7 +180,8 @@ def check_repeated_steps(outcome: Outcome, history: History) -> None:
         is_drained = any(
             (each.lease_epoch, each.reason) == (was.epoch, DRAINING) for each in run.lease_events
         )
-        if not is_drained or (ended_at and not was_delayed(ended_at, ended_at + 1, *NETWORK_FAULTS)):
+        did_fit = ended_at and ended_at <= released.get((note.run, was.epoch), NEVER)  # a thread works on
+        if not is_drained or (did_fit and not was_delayed(ended_at, ended_at + 1, *NETWORK_FAULTS)):
             history.violate("a step runs again without a cause", (was, note), note.run)
 
 
