@@ -125,8 +125,9 @@ def pack(message: ToProcess | ToWorker) -> bytes:
 
 def escape_path(path: str | None) -> str | None:
     """Return a path as text that can be sent. One that is not UTF-8 becomes a NUL and its bytes in hex."""
-    is_text = path is None or path == path.encode(errors="replace").decode()
-    return path if path is None or is_text else "\0" + os.fsencode(path).hex()
+    if path is None or path == path.encode(errors="replace").decode():
+        return path
+    return "\0" + os.fsencode(path).hex()
 
 
 def unescape_path(text: str) -> str:
