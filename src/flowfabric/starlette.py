@@ -26,7 +26,7 @@ from flowfabric.contract import wire
 from flowfabric.contract.errors import FlowFabricError, Misuse
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE
 from flowfabric.contract.states import TERMINAL_STATES
-from flowfabric.contract.stream import ATTEMPT_STARTED, step_and_try
+from flowfabric.contract.stream import ATTEMPT_STARTED, split_again, step_and_try
 from flowfabric.engine.supervisor import Engine
 from flowfabric.worker import App, Worker
 
@@ -135,8 +135,8 @@ class _Events(Response):
         """By run, the marker of a further attempt that has written nothing yet."""
         self._unannounced: dict[str, RunFrame] = {}
         """The markers among them that no event's id has passed yet."""
-        self._tries: dict[tuple[str, str], int] = {}
-        """The latest try that has written, by run and step."""
+        self._tries: dict[tuple[str, str], tuple[int, int]] = {}
+        """The latest try that has written and how often it has begun again, by run and step."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         answer = await self._answer(scope)
@@ -221,14 +221,14 @@ class _Events(Response):
         return b"event: %s\ndata: %s\n\n" % (ATTEMPT_STARTED.encode(), data)
 
     def _is_retried(self, frame: RunFrame) -> bool:
-        """Say whether this is the first frame of a further try of a step."""
+        """Say whether this is the first frame of a further try of a step, or of one that has begun again."""
         found = step_and_try(frame.correlation_id)
         if found is None:
             return False
-        step, number = found
-        former = self._tries.get((frame.execution_id, step), 1)
-        self._tries[frame.execution_id, step] = number
-        return number > former
+        step, latest = (frame.execution_id, found[0]), (found[1], split_again(frame.correlation_id)[1])
+        former = self._tries.get(step, (1, 0))
+        self._tries[step] = latest
+        return latest > former
 
 
 async def _close(frames: AsyncGenerator[RunFrame], reading: asyncio.Future[Any]) -> None:

@@ -1,6 +1,9 @@
-"""The frames that still count after tries of a step and attempts of its task."""
+"""The frames that still count after steps have begun again, and after attempts of their task."""
 
 from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
 
 import pytest
 
@@ -60,3 +63,69 @@ async def test_output_from_before_a_new_beginning_counts(ff) -> None:
         kept = [frame.value for frame in await run.kept_frames(last) if frame.frame_type == "event"]
         assert kept == ["question 0", "answer 0", "question 1", "answer 1", "answer 2"]
         await rerun()
+
+
+async def say(ctx: Context, cuts: int, cut) -> None:
+    """Write the number of this beginning, and be cut off at the first ones."""
+    calls.append(None)
+    await ctx.stream(number := len(calls))
+    if number <= cuts:
+        await cut()
+
+
+async def fail() -> None:
+    raise ConnectionError
+
+
+async def by_time_limit(ctx: Context, name: str, cuts: int) -> None:
+    while True:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(1):
+                return await ctx.step(name, say, ctx, cuts, asyncio.Event().wait)
+
+
+async def by_outer_try(ctx: Context, name: str, cuts: int) -> None:
+    await ctx.using(retries=3, backoff=0).step("outer", ctx.step, name, say, ctx, cuts, fail)
+
+
+async def by_outer_wait(ctx: Context, name: str, cuts: int) -> None:
+    await ctx.using(retries=3, backoff="1m").step("outer", ctx.step, name, say, ctx, cuts, fail)
+
+
+async def by_budget(ctx: Context, name: str, cuts: int) -> None:
+    async def reserve() -> None:
+        async with ctx.reserve(tokens=10 * len(calls)):
+            pass
+
+    await ctx.step(name, say, ctx, cuts, reserve)
+
+
+WAYS = {way.__name__: way for way in (by_time_limit, by_outer_try, by_outer_wait, by_budget)}
+
+
+@app.task(retries=1, backoff="1s", budget="tokens")
+async def begins_again(ctx: Context, way: str, name: str, cuts: int, fails: bool) -> None:
+    await ctx.stream("start")
+    await WAYS[way](ctx, name, cuts)
+    if fails and not ctx.retry_count:
+        raise ConnectionError
+    await ctx.stream("end")
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize(("name", "cuts"), [("draft", 1), ("draft", 3), ("a (again 1)", 2), ("d" * 100, 1)])
+@pytest.mark.parametrize("way", WAYS)
+async def test_only_the_last_beginning_of_a_step_counts(ff, way, name, cuts, fails) -> None:
+    """In one start of the task, over several, and for a later attempt."""
+    calls.clear()
+    await ff.client.budgets.set("tokens", {"tokens": 5}, on_hard_limit="wait")
+    run = ff.client.run((await ff.submit(begins_again, way=way, name=name, cuts=cuts, fails=fails)).id)
+    for number in range(1, 4):
+        await ff.advance(minutes=10)
+        await ff.client.budgets.set("tokens", {"tokens": 10 * number + 5}, on_hard_limit="wait")
+    await ff.advance(minutes=10)
+    *frames, end = [frame async for frame in run.stream(follow=False)]
+    assert (end.value, len(frames)) == ("end", cuts + 2 + fails)
+    assert frames[cuts + 1].correlation_id.endswith(f" (again {cuts})")
+    kept = [frame.value for frame in await run.kept_frames(end)]
+    assert kept == ([cuts + 1, "start"] if fails else ["start", cuts + 1])

@@ -382,8 +382,7 @@ def check_shown_output(outcome: Outcome, history: History) -> None:
     for run_id, run in outcome.runs.items():
         is_whole = run.state == "completed" and run.info.kind != "trimmed" and run_id not in by_operator
         if is_whole and run.is_of_task and outcome.has_whole_attempts(run_id):
-            # A step that a time limit has cut off, or that a further try of its outer step repeats, is the same try.
-            own = [note for note in history.notes["streamed"] if note.run == run_id and not note.may_repeat]
+            own = [note for note in history.notes["streamed"] if note.run == run_id]
             # An earlier attempt may have gone another way, by a time limit that its failure has taken back.
             starts = [note for note in history.notes["start"] if note.run == run_id and not note.is_past]
             last = {note.life: note.attempt for note in sorted(starts, key=lambda note: note.epoch)}

@@ -483,13 +483,9 @@ class Interpreter(Cooperating):
             return self._see(item, failed, "failed")
 
     async def do_stream(self, item: Item) -> None:
-        may_repeat = "may_be_cut" in item or item.get("depth", 0) > 1
-        may_repeat |= self.ctx.is_in_step and "'delay'" in repr(
-            self.plan
-        )  # it cuts off steps with inner ones
         for number in range(item["count"]):
             await _result(self.ctx.stream([item["name"], number]))
-            self.note("streamed", value=[item["name"], number], may_repeat=may_repeat)
+            self.note("streamed", value=[item["name"], number])
         if item["flush"]:
             await _result(self.ctx.flush())
 

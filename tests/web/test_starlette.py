@@ -68,6 +68,19 @@ async def drafts(ctx: Context) -> str:
     return "done"
 
 
+@tasks.task
+async def research(ctx: Context) -> str:
+    async def answer() -> None:
+        await ctx.stream("trees")
+        if answered.append(1) or len(answered) < 3:
+            raise ConnectionError("the model is away")
+
+    answered: list[int] = unanswered.setdefault(ctx.execution_id, [])
+    await ctx.stream("I think")
+    await ctx.using(retries=2, backoff="1ms").step("agent", ctx.step, "answer", answer)
+    return "done"
+
+
 def application(**options: Any) -> FastAPI:
     """Make an application whose endpoints take the client."""
     made = FastAPI(exception_handlers={FlowFabricError: answer_error}, **options)
@@ -138,6 +151,11 @@ def test_a_page_shows_the_text_once(client: TestClient) -> None:
     assert page(client, run_id) == ["found:", "trees", "are green", "I think", "!"]
     assert client.post(f"/texts/{run_id}/again").json() == "done"
     assert page(client, run_id) == ["found:", "I think", "trees", "are green", "!"]
+
+
+def test_a_page_shows_a_step_that_begins_again_once(client: TestClient) -> None:
+    run_id = client.post("/texts", params={"task": "research"}).json()
+    assert page(client, run_id) == ["I think", "trees"]
 
 
 def test_a_page_of_all_that_a_run_has_called(client: TestClient) -> None:

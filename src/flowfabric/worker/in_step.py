@@ -25,6 +25,8 @@ class Scope(msgspec.Struct, eq=False):
     """Of inner steps. They are stored if the function goes on with another one."""
     counts: dict[str, int] = {}
     """How often it has taken each name with a number."""
+    correlation_id: str = ""
+    """Of its frames, once it has written one."""
     has_failed: bool = False
     is_paused: bool = False
     """A part of it has met a pause of the run, so its outcome does not count."""

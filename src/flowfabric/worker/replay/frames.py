@@ -1,7 +1,8 @@
-"""The frames that an attempt has written outside of steps, so that they do not come again after each wait.
+"""The frames that an attempt has written, so that readers do not show them again after each wait.
 
-The handler writes them again, as it starts from its top. They are left out for as long as they are the same: from the
-first one that differs, all are written. Frames of steps are not counted, as steps do not run again.
+The handler writes those outside of steps again, as it starts from its top. They are left out for as long as they are
+the same: from the first one that differs, all are written. A step runs again only if its end was not stored. It may
+write something else then, so all its frames are written, under a correlation id that replaces the earlier one.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from flowfabric.contract.step import NOTE, StepDone
 from flowfabric.contract.stream import correlation_of_step
 from flowfabric.payloads.files import comparable
 from flowfabric.worker.attempt import Attempt
-from flowfabric.worker.in_step import is_in_step, step_here
+from flowfabric.worker.in_step import SCOPE, is_in_step
 from flowfabric.worker.steps import steps_of
 
 DIGEST_BYTES: Final = 8
@@ -27,11 +28,13 @@ MOST: Final = limits.STEP_BYTES_MAX // (3 * DIGEST_BYTES)
 """Most frames whose digests are stored."""
 
 
-class _Entry(msgspec.Struct, frozen=True, array_like=True):
+class _Entry(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The frames of one start of the handler, from the first that differs from earlier starts."""
 
     start: int
     digests: list[str]
+    unfinished: dict[str, int] = {}
+    """Steps without a stored end, with how many of their beginnings have written."""
 
 
 _ENTRY: Final = msgspec.json.Decoder(_Entry)
@@ -53,6 +56,10 @@ class WrittenFrames:
         self._at: int = 0
         """How many this run of the handler has written, or left out."""
         self._differs_at: int | None = None
+        self._begun_before: dict[str, int] = {}
+        """How many beginnings of each unfinished step have written in earlier starts."""
+        self._begun: dict[str, int] = {}
+        """The same for the whole attempt, of the steps that have written in this start."""
 
     async def has(self, payload: Payload, *more: str | None) -> bool:
         """Say whether a frame was written before; else note that it is now."""
@@ -79,19 +86,34 @@ class WrittenFrames:
                 if step.name.startswith(f"{WRITTEN}{self._run.lease.attempt_index}."):
                     entry = _ENTRY.decode(step.payload.data)
                     self._known[entry.start :] = entry.digests
+                    self._begun_before |= entry.unfinished
             self._entries = len(steps)
         return self._known
 
-    def correlation_id(self) -> str | None:
+    async def correlation_id(self) -> str | None:
         """Return the id of the step that writes here: readers know by it which frames do not come again."""
-        name = step_here()
-        return correlation_of_step(name) if name else None
+        if (scope := SCOPE.get()) is None:
+            return None
+        if self._known is None:
+            await self._read()
+        if not scope.correlation_id:
+            again = self._begun.get(scope.name) or self._begun_before.get(scope.name, 0)
+            scope.correlation_id = correlation_of_step(scope.name, again)
+            self._begun[scope.name] = again + 1
+        return scope.correlation_id
 
     async def keep(self) -> None:
-        """Store the digests of new frames, as the handler waits."""
-        if self._known is None or self._differs_at is None or len(self._known) > MOST:
+        """Store the digests of new frames and the steps that will write again, as the handler waits."""
+        if self._known is None:
             return
-        entry = _Entry(self._differs_at, self._known[self._differs_at :])
+        steps = steps_of(self._run)
+        unfinished = {name: count for name, count in self._begun.items() if not steps.journal.has(name)}
+        if self._differs_at is not None and len(self._known) <= MOST:
+            entry = _Entry(self._differs_at, self._known[self._differs_at :], unfinished)
+        elif unfinished:
+            entry = _Entry(len(self._known), [], unfinished)
+        else:
+            return
         payload = Payload(msgspec.json.encode(entry), NOTE)
         name = f"{WRITTEN}{self._run.lease.attempt_index}.{self._entries + 1}"
-        await steps_of(self._run).sequencer.store(StepDone(name=name, payload=payload))
+        await steps.sequencer.store(StepDone(name=name, payload=payload))
