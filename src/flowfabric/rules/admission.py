@@ -188,7 +188,8 @@ def _enter(book: Book, run: Admit, found: Mapping[str, Limit], estimate: Amounts
         book.stand(key, after)
         if after.lines:
             limit_lines.remove_head(book, key, run.line, run.execution_id)
-        shares[key] = _share(limit, after, estimate)
+        share = _share(limit, after, estimate)
+        shares[key] = replace(share, ahead=rules.subtract(share.reserved, run.estimate))
     _hold(book, run, shares)
 
 

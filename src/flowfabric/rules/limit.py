@@ -368,6 +368,11 @@ def at_least(amounts: Mapping[str, int], others: Mapping[str, int]) -> Amounts:
     return {each: max(amounts.get(each, 0), others.get(each, 0)) for each in (*amounts, *others)}
 
 
+def at_most(amounts: Mapping[str, int], bounds: Mapping[str, int]) -> Amounts:
+    """Return the amounts, each cut to its bound."""
+    return {each: min(amount, bounds.get(each, 0)) for each, amount in amounts.items()}
+
+
 def add(amounts: Mapping[str, int], more: Mapping[str, int]) -> Amounts:
     """Add amounts by dimension."""
     if not more:

@@ -147,18 +147,24 @@ def reserve(book: Book, command: BudgetReserve) -> UsageApplied | HardBreach:
         before = book.standing(key)
         amounts = rules.of_budget(limit, command.amounts)
         if command.give_back:
-            back = {each: min(amount, share.reserved.get(each, 0)) for each, amount in amounts.items()}
+            back = rules.at_most(amounts, share.reserved)
             changes.append((key, replace(before, reserved=rules.subtract(before.reserved, back))))
             shares[key] = replace(share, reserved=rules.subtract(share.reserved, back))
             continue
-        after = rules.reserve(limit, before, amounts)
+        ahead = rules.at_most(share.ahead, share.reserved)  # usage may have come out of it
+        drawn = rules.at_most(ahead, amounts)
+        more = rules.subtract(amounts, drawn)
+        after = rules.reserve(limit, before, more)
         if isinstance(after, Held):
             # Only a run that pauses waits for it. Any other may go on without.
-            wanted = rules.add(share.reserved, command.amounts) if after.on_hard_limit == "wait" else {}
+            needed = rules.add(rules.subtract(share.reserved, ahead), command.amounts)
+            wanted = needed if after.on_hard_limit == "wait" else {}
             book.hold(command.execution_id, replace(holder, wanted=wanted, refused_by=key))
             return breach(book, key, limit, after)
         changes.append((key, after))
-        shares[key] = replace(share, reserved=rules.add(share.reserved, amounts))
+        shares[key] = replace(
+            share, reserved=rules.add(share.reserved, more), ahead=rules.subtract(ahead, drawn)
+        )
     for key, standing in changes:
         book.stand(key, standing)
     holder = replace(holder, shares=shares, wanted={} if command.give_back else holder.wanted)

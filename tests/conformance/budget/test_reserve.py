@@ -21,3 +21,17 @@ async def test_more_and_less(world: World) -> None:
     assert (found.used, found.reserved) == ({"tokens": 50}, {"tokens": 0})
     await world.execution.complete(lease)
     assert (await world.budget.describe(budget_id="b")).reserved == {"tokens": 0}
+
+
+async def test_a_refused_reservation_counts_once(world: World) -> None:
+    """The run goes on with room for it, and requests it again."""
+    await world.budget.create(budget_id="b", hard={"tokens": 50})
+    lease = await world.leased(policy=spending(10))
+    assert isinstance(await world.budget.reserve(lease, amounts={"tokens": 80}), HardBreach)
+    await world.execution.delay(lease, delay_until_ms=world.now_ms + 1_000)
+    await world.budget.change(budget_id="b", hard={"tokens": 100})
+    again = await world.claim_one()
+    for tokens, reserved in ((50, 90), (40, 100)):
+        assert await world.budget.reserve(again, amounts={"tokens": tokens}) == UsageApplied()
+        assert (await world.budget.describe(budget_id="b")).reserved == {"tokens": reserved}
+    assert isinstance(await world.budget.reserve(again, amounts={"tokens": 1}), HardBreach)
