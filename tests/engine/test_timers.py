@@ -202,6 +202,14 @@ async def test_a_timer_that_keeps_failing_holds_up_no_others(
     await engine.stop(1.0)
 
 
+def test_a_skipped_timer_does_not_hold_up_the_next_one_of_its_run() -> None:
+    tracker = timers.FailureTracker()
+    failing, later = (Due(kind=DueKind.SETTLE, execution_id="run", due_at_ms=at_ms) for at_ms in (1, 2))
+    for _ in range(timers.FAILURES_BEFORE_SKIP):
+        tracker.note_failure(failing)
+    assert (tracker.is_skipped(failing), tracker.is_skipped(later)) == (True, False)
+
+
 def test_every_kind_of_timer_has_its_operation() -> None:
     """Each kind of timer that a store can name is served by an operation."""
     from flowfabric.contract.backend import DueKind

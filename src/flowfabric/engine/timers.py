@@ -111,14 +111,19 @@ class FailureTracker:
     """Skips an entry that failed several times in a row for some rounds, so that it cannot hold up the others."""
 
     def __init__(self) -> None:
-        self._failures: dict[tuple[str, str], int] = {}
-        self._skip_until: dict[tuple[str, str], int] = {}
+        self._failures: dict[tuple[str, str, int], int] = {}
+        self._skip_until: dict[tuple[str, str, int], int] = {}
         self._round = 0
 
     @staticmethod
     def key(due: Due) -> tuple[str, str]:
         """Name a timer."""
         return due.kind.value, due.execution_id or f"{due.namespace} {due.worker_instance}"
+
+    @classmethod
+    def _entry(cls, due: Due) -> tuple[str, str, int]:
+        """Name a timer with its instant: the run's next one of this kind has not failed."""
+        return *cls.key(due), due.due_at_ms
 
     def start_round(self) -> None:
         """Count a round; forget entries when too many are tracked."""
@@ -136,19 +141,19 @@ class FailureTracker:
 
     def is_skipped(self, due: Due) -> bool:
         """Say whether this entry is to be left alone for now."""
-        until = self._skip_until.get(self.key(due))
+        until = self._skip_until.get(self._entry(due))
         if until is None:
             return False
         if until > self._round:
             return True
-        key = self.key(due)
+        key = self._entry(due)
         del self._skip_until[key]
         self._failures.pop(key, None)
         return False
 
     def note_failure(self, due: Due) -> None:
         """Count a failure."""
-        key = self.key(due)
+        key = self._entry(due)
         count = self._failures.get(key, 0) + 1
         self._failures[key] = count
         if count >= FAILURES_BEFORE_SKIP:
@@ -157,7 +162,7 @@ class FailureTracker:
     def note_success(self, due: Due) -> None:
         """Forget earlier failures."""
         if self._failures:
-            self._failures.pop(self.key(due), None)
+            self._failures.pop(self._entry(due), None)
 
 
 async def _serve(backend: Backend, due: Due, tracker: FailureTracker, outages: Outages) -> bool:
