@@ -23,6 +23,7 @@ from flowfabric.contract.suspension import Suspend, SuspensionReason, TimeoutBeh
 from flowfabric.deadlines import cancels_of
 from flowfabric.worker.branches import ROUNDS_BEFORE_PAUSE, start_aside, stop, with_creators
 from flowfabric.worker.errors import HandlerError, PauseRequested
+from flowfabric.worker.in_step import Scope, is_in_step
 from flowfabric.worker.replay.libraries import find_working_library
 from flowfabric.worker.replay.outside_steps import warn_if_cut_off
 
@@ -88,8 +89,17 @@ class OpenWaits:
                 if not how.done() and (runs_steps() or self._grace is not None):
                     return None
             return await how
+        except asyncio.CancelledError:
+            await self.let_steps_finish()
+            raise
         finally:
             self._open.pop(wait.name, None)
+
+    async def let_steps_finish(self) -> None:
+        """Hold a branch that the handler's end stops: a race or AnyIO's task group would cancel the running steps."""
+        finished = self._steps.finished
+        if finished is not None and not is_in_step() and not cancels_of(asyncio.current_task()):
+            await asyncio.wait((finished,))
 
     def consider(self) -> None:
         """See whether nothing but waits is left of the handler."""
@@ -106,6 +116,13 @@ class OpenWaits:
         if self._steps.running:
             self._idle = self._idle or self._run.loop.create_future()
             await asyncio.wait((self._idle,), timeout=limits.STEPS_FINISH_WITHIN_MS / 1_000)
+
+    async def until_inner_ends(self, scope: Scope) -> None:
+        """Do `until_idle` inside of a step, for its inner steps that run in other branches."""
+        steps, here = self._steps, asyncio.current_task()
+        names = (name for name in scope.inner if steps.tasks.get(name, here) is not here)
+        if ends := [steps.inner[name] for name in names if name in steps.inner]:
+            await asyncio.wait(ends, timeout=limits.STEPS_FINISH_WITHIN_MS / 1_000)
 
     @property
     def is_working(self) -> bool:
