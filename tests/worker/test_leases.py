@@ -7,6 +7,7 @@ import contextlib
 import subprocess
 import sys
 import time
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -26,6 +27,8 @@ from flowfabric.contract.states import CancelSource, PublicState
 from flowfabric.contract.worker import WorkerList
 from flowfabric.testing import embedded
 from flowfabric.worker import App, Context, RetryableError, SyncContext, Worker
+from flowfabric.worker.instants import read_instant
+from flowfabric.worker.leases import HeldLease
 from flowfabric.worker.task import AnyTask
 from tests.worker.rig import Rig, until
 
@@ -362,3 +365,12 @@ async def test_a_clock_that_tests_move_takes_no_lease_away(
         assert (await rig.describe(execution_id)).total_attempt_count == attempts
         (worker,) = (await ff.backend.worker.list(WorkerList())).workers
         assert worker.alive
+
+
+@pytest.mark.parametrize(("back_ms", "goes_back"), [(2_000, False), (60_000, True)])
+async def test_only_a_clock_that_was_set_turns_the_estimate_back(back_ms: int, goes_back: bool) -> None:
+    lease = SimpleNamespace(granted_at_ms=10**12, lease_ttl_ms=30_000, attempt_timeout_at_ms=None)
+    held = HeldLease(lease, print, read_instant())
+    before_ms = held.store_now_ms()
+    held.note_renewal(read_instant(), before_ms - back_ms + lease.lease_ttl_ms)
+    assert (held.store_now_ms() < before_ms) is goes_back

@@ -78,6 +78,9 @@ LOST_CODES: Final = frozenset(
 )
 """Refusals that say that the lease is gone for good."""
 
+CLOCK_WAITS_MAX_MS: Final = 5_000
+"""The estimate of the store's clock stands still for a correction up to this. A larger one means that it was set."""
+
 OVER: Final = LOST_CODES | {EXECUTION_DEADLINE, *(outcome.value for outcome in TerminalOutcome)}
 """Reasons for which the store has nothing left of a lease."""
 
@@ -101,6 +104,7 @@ class HeldLease:
         """When a renewal was last asked for."""
         self.store_offset_ms: float = lease.granted_at_ms - self.now() * 1_000
         """Add to the monotonic clock, in milliseconds, to get the store's clock."""
+        self._latest_ms: int = 0
         self.failures: int = 0
         self.renewing: bool = False
         self.lost_reason: str | None = None
@@ -143,8 +147,11 @@ class HeldLease:
         return asyncio.Lock()
 
     def store_now_ms(self) -> int:
-        """Estimate the store's clock."""
-        return int(self.now() * 1_000 + self.store_offset_ms)
+        """Estimate the store's clock. It does not go back after a slow renewal: steps are ordered by their starts."""
+        now_ms = int(self.now() * 1_000 + self.store_offset_ms)
+        if not 0 < self._latest_ms - now_ms <= CLOCK_WAITS_MAX_MS:
+            self._latest_ms = now_ms
+        return self._latest_ms
 
     def note_renewal(self, asked_at: Instant, expires_at_ms: int) -> None:
         """Note a renewal that was asked for at `asked_at`."""
