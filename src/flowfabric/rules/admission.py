@@ -7,6 +7,7 @@ in `limit`, the documents are in `limit_book`, and waiting in line is in `limit_
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import reduce
 from itertools import groupby
 from operator import attrgetter
 from typing import Final
@@ -18,7 +19,6 @@ from flowfabric.contract import limits
 from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.limit import (
     Amounts,
-    Entry,
     Held,
     HeldBy,
     Holder,
@@ -54,6 +54,9 @@ class Admit(msgspec.Struct, frozen=True, kw_only=True):
     priority: int
     is_new: bool
     """It has not run before."""
+    attempt_index: int = 0
+    is_resumed: bool = False
+    """Its attempt goes on after a wait or delay."""
     quota: KindQuota | None
     """Defines the quota of its task on first use."""
     estimate: Amounts
@@ -131,7 +134,7 @@ def admit(book: Book, run: Admit) -> Denial | None:
     Refuses: limits_full, when its task's quota is new and the book has no room for it.
     """
     known = book.holder(run.execution_id)
-    estimate, was_called = run.estimate, False
+    wanted, was_called = known.wanted if known is not None else {}, False
     if known is not None:
         if known.lease_epoch == run.lease_epoch and (known.is_over or known.runs_on):
             return Denial()
@@ -141,10 +144,11 @@ def admit(book: Book, run: Admit) -> Denial | None:
             return Denial(again_at_ms=min(known.check_at_ms, book.now_ms + limits.STOPPING_LOOKED_AT_MS))
         was_called = any(share.is_called for share in known.shares.values())
         release(book, Release(run.execution_id, run.lease_epoch))
-        estimate = rules.at_least(estimate, known.wanted)
+    rest = _rest_of_estimate(book, run, wanted) if run.is_resumed and run.estimate else run.estimate
+    estimate = rules.at_least(rest, wanted)
     if was_called:
         _take_over_calls(book, run, estimate)
-    found, held, line = _test(book, run, estimate, was_called=was_called)
+    found, held, line = _test(book, replace(run, estimate=rest), estimate, was_called=was_called)
     if held:
         if known is not None and known.wanted:
             _remember_wanted(book, replace(known, lease_epoch=run.lease_epoch))
@@ -152,8 +156,31 @@ def admit(book: Book, run: Admit) -> Denial | None:
         if line and all(each.on_hard_limit == "wait" for each in held):
             return Denial(held, limit_lines.delay_until_ms(book, line, held[0]), line)
         return Denial(held)
-    _enter(book, run, found, estimate)
+    _enter(book, run, found, estimate, rest)
     return None
+
+
+def _rest_of_estimate(book: Book, run: Admit, wanted: Amounts) -> Amounts:
+    """Return an estimate without the usage of its attempt, if a budget has room for less than the whole.
+
+    Only then is the ledger worth reading. An overspent dimension has no known rest, and stays whole.
+    """
+    spent: Amounts = {}
+    for need in run.needs:
+        limit = book.limit(need.limit)
+        if limit is None or not limit.hard:
+            continue
+        used = book.standing(for_value(need, limit, run.payload).standing).used
+        left = {each: most - used.get(each, 0) for each, most in limit.hard.items()}
+        if any(max(1, wanted.get(each, 0)) <= left[each] < run.estimate.get(each, 0) for each in left):
+            own = (
+                entry.used
+                for entry in ledger.entries(book, need.limit)
+                if (entry.execution_id, entry.attempt_index) == (run.execution_id, run.attempt_index)
+            )
+            spent = rules.at_least(spent, reduce(rules.add, own, {}))
+    within = {each: amount for each, amount in spent.items() if amount <= run.estimate.get(each, 0)}
+    return rules.subtract(run.estimate, within)
 
 
 def is_admitted(holder: Holder | None, lease_epoch: int | None) -> bool:
@@ -173,13 +200,14 @@ def readmit(book: Book, run: Admit, seen: Holder | None, leased_at_ms: int) -> b
     }
     if found and book.holder(run.execution_id) == seen:
         release(book, Release(run.execution_id))
-        _enter(book, run, found, run.estimate)
+        _enter(book, run, found, run.estimate, run.estimate)
         for key, limit in found.items():
             book.define(key.partition("~")[0], limit)  # notes how far it may be exceeded now
     return bool(found)
 
 
-def _enter(book: Book, run: Admit, found: Mapping[str, Limit], estimate: Amounts) -> None:
+def _enter(book: Book, run: Admit, found: Mapping[str, Limit], estimate: Amounts, own: Amounts) -> None:
+    """Give a run its shares. `own` is the part of `estimate` that is not for a refused reservation."""
     shares: dict[str, Share] = {}
     for key, limit in found.items():
         after = rules.enter(limit, book.standing(key), estimate, book.now_ms, is_new=run.is_new)
@@ -189,7 +217,7 @@ def _enter(book: Book, run: Admit, found: Mapping[str, Limit], estimate: Amounts
         if after.lines:
             limit_lines.remove_head(book, key, run.line, run.execution_id)
         share = _share(limit, after, estimate)
-        shares[key] = replace(share, ahead=rules.subtract(share.reserved, run.estimate))
+        shares[key] = replace(share, ahead=rules.subtract(share.reserved, own))
     _hold(book, run, shares)
 
 
@@ -235,6 +263,7 @@ def _hold(book: Book, run: Admit, shares: dict[str, Share]) -> None:
     holder = Holder(
         execution_id=run.execution_id,
         lease_epoch=run.lease_epoch,
+        attempt_index=run.attempt_index,
         kind=run.kind,
         creator=run.creator,
         worker_instance=run.worker_instance,
@@ -368,15 +397,7 @@ def release(book: Book, *runs: Release) -> None:
         for key, share in holder.shares.items():
             freed.setdefault(key, []).append(share)
             if share.used:
-                entry = Entry(
-                    book.now_ms,
-                    share.period_began_ms,
-                    holder.execution_id,
-                    holder.kind,
-                    holder.creator,
-                    share.used,
-                )
-                ledger.note(book, key.partition("~")[0], entry)
+                ledger.note(book, key.partition("~")[0], ledger.entry_of(holder, share, book.now_ms))
         book.hold(run.execution_id, None)
         if run.goes_on and holder.wanted:
             _remember_wanted(book, holder)

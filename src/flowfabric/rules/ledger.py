@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from flowfabric.contract import limits
 from flowfabric.contract.documents import DocumentKey, DocumentKind
-from flowfabric.contract.limit import Entry, Ledger
+from flowfabric.contract.limit import Entry, Holder, Ledger, Share
 
 if TYPE_CHECKING:
     from flowfabric.rules.limit_book import Book
@@ -40,14 +40,20 @@ def note(book: Book, budget: str, entry: Entry) -> None:
     book.stand(budget, replace(standing, entries=number + 1))
 
 
+def entry_of(holder: Holder, share: Share, now_ms: int) -> Entry:
+    """Return the entry for the usage of a lease in one period."""
+    run = holder.execution_id, holder.kind, holder.creator
+    return Entry(now_ms, share.period_began_ms, *run, share.used, attempt_index=holder.attempt_index)
+
+
 def entries(book: Book, budget: str) -> list[Entry]:
     """Read the ledger of a budget, latest first."""
     last = book.standing(budget).entries
     kept = limits.LEDGER_PAGE * limits.LEDGER_PAGES_KEPT
+    firsts = range(max(0, last - kept) // limits.LEDGER_PAGE * limits.LEDGER_PAGE, last, limits.LEDGER_PAGE)
+    book.need(page_key(budget, first) for first in firsts)
     found: list[Entry] = []
-    for first in range(
-        max(0, last - kept) // limits.LEDGER_PAGE * limits.LEDGER_PAGE, last, limits.LEDGER_PAGE
-    ):
+    for first in firsts:
         page = book.read(page_key(budget, first), _LEDGER)
         if page is not None and page.first == first:
             found += page.entries

@@ -97,15 +97,7 @@ def spend(book: Book, command: BudgetSpend) -> UsageApplied | HardBreach:
         changes.append((key, _noting_soft(book, limit, before, after, passed)))
         is_new_period = share.period_began_ms != after.period_began_ms
         if is_new_period and share.used:
-            entry = Entry(
-                book.now_ms,
-                share.period_began_ms,
-                holder.execution_id,
-                holder.kind,
-                holder.creator,
-                share.used,
-            )
-            closing.append((key, entry))
+            closing.append((key, ledger.entry_of(holder, share, book.now_ms)))
         used: Amounts = {} if is_new_period else share.used
         shares[key] = replace(
             share,

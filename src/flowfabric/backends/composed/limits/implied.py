@@ -161,6 +161,8 @@ class ImpliedLimits:
             payload=payload,
             priority=lease.priority,
             is_new=lease.attempt_index == 0 and not lease.resumed,
+            attempt_index=lease.attempt_index,
+            is_resumed=lease.resumed,
             quota=terms.quota,
             estimate=terms.estimate,
         )
