@@ -1,4 +1,4 @@
-"""Random agents with approvals, failures and inner agents say the same in any case, and pay for each answer once."""
+"""Random agents with approvals, budgets, failures and inner agents say the same, and pay for each answer once."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from flowfabric import App, Client, Context, current_context
 from flowfabric.contract.suspension import WaitpointList
 from flowfabric.pydantic_ai import FlowFabricDurability
 
-SEEDS = int(os.environ.get("FLOWFABRIC_GRAPH_SEEDS", "3"))
+SEEDS = int(os.environ.get("FLOWFABRIC_GRAPH_SEEDS", "4"))
 app = App("agents")
 paid: Counter[str] = Counter()
 failed: set[str] = set()
@@ -98,10 +98,12 @@ async def talks(ctx: Context, seed: int) -> list[list[str]]:
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-async def test_agents_end_alike(ff, seed) -> None:
+@pytest.mark.parametrize(("calls", "on_hard_limit"), [(1_000, "wait"), (1, "ask")])
+async def test_agents_end_alike(ff, seed, calls, on_hard_limit) -> None:
     expected = await converse(agent_of(asks=False), seed)
-    run = await ff.submit(talks, seed=seed)
+    run = await ff.submit(talks.using(budget="model"), seed=seed)
     while await run.state not in ("completed", "failed"):
+        await ff.client.budgets.set("model", {"calls": (calls := calls + 1)}, on_hard_limit=on_hard_limit)
         await ff.advance(seconds=60)
         page = await ff.backend.suspension.list_waitpoints(WaitpointList(execution_id=run.id))
         for key in sorted(page.awaited or ())[-1:]:

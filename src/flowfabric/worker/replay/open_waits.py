@@ -7,13 +7,14 @@ wake it when all have succeeded or one has not, because a start for each would c
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import suppress
 from types import CodeType
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from flowfabric.blocks import async_block
 from flowfabric.contract import limits
 from flowfabric.contract.conditions import AnyOf, Condition, Count, Single
 from flowfabric.contract.errors import FlowFabricError
@@ -74,6 +75,20 @@ class OpenWaits:
         self._grace: asyncio.TimerHandle | None = None
         self._names_at_grace: int | None = None
         """The number of the handler's steps and waits when the latest grace began."""
+        self.asking: Final[list[asyncio.Task[Any] | None]] = []
+        """The branches at a question of a budget. One waits for its answer, and the others for that one."""
+        self._question: asyncio.Lock | None = None
+
+    @async_block
+    async def one_question(self) -> AsyncGenerator[None]:
+        """Let one branch at a time into the block, and count the others as waiting."""
+        self._question = self._question or asyncio.Lock()
+        self.asking.append(asyncio.current_task())
+        try:
+            async with self._question:
+                yield
+        finally:
+            self.asking.remove(asyncio.current_task())
 
     async def until_suspended(self, wait: OpenWait, runs_steps: Callable[[], bool]) -> PauseRequested | None:
         """Return how this start of the handler ends, once it only waits; None when it is time to look again."""
@@ -185,7 +200,7 @@ class OpenWaits:
                 self._considering = None
                 return
         waits = tuple(self._open.values())
-        waiting = {waiter.task for waiter in waits}
+        waiting = {*(waiter.task for waiter in waits), *self.asking}
         if (
             not waits
             or self._run.is_leaving
