@@ -201,7 +201,8 @@ def check_values(outcome: Outcome, history: History) -> None:
         # A failure is final only once the task has gone on; else the next attempt tries again.
         is_again = was.attempt != note.attempt or was.is_in_step
         is_open = "failed" in str(was.value) and is_again
-        if was.value != note.value and not was.name.startswith(WITHOUT_TIMERS):
+        is_same_choice = was.name.startswith("first") and was.value[:1] == note.value[:1]
+        if was.value != note.value and (is_same_choice or not was.name.startswith(WITHOUT_TIMERS)):
             is_open = is_open or not _has_gone_on(history, was) or _is_decided_anew(history, was, note)
         # Unstored results are read again.
         if was.value != note.value and "call" in f"{was.value} {note.value}":
