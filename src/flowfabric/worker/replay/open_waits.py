@@ -203,7 +203,7 @@ class OpenWaits:
         waiting = {*(waiter.task for waiter in waits), *self.asking}
         if (
             not waits
-            or self._run.is_leaving
+            or (self._run.is_leaving and self._run.own_task is not None)  # no cancel reaches a thread
             or self._grants_grace(library := find_working_library(self._run, waiting))
         ):
             self._considering = None
