@@ -109,7 +109,10 @@ def check_changes(outcome: Outcome, history: History) -> None:
         for _, change in note.changes:
             names[change.execution_id].append(change.name.value)
         read_until = max((outcome.seconds(change.at_ms) for _, change in note.changes), default=0) - 0.01
-        if _is_prompt(history, note.began, note.began) and _is_prompt(history, note.t - LATE_S, note.t):
+        is_prompt = _is_prompt(history, note.began, note.began) and _is_prompt(
+            history, note.t - LATE_S, note.t
+        )
+        if is_prompt and not history.had("lossy_network", since=note.began, until=note.t):  # as for ends
             read_until = max(read_until, note.t - LATE_S)
         for run_id, run in outcome.runs.items():
             info, is_own = run.info, run.info.namespace == note.namespace
