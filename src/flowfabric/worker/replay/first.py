@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from datetime import datetime, timedelta
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -38,8 +37,11 @@ _BRANCHES: Final[ContextVar[tuple[tuple[_Race, str], ...]]] = ContextVar("flowfa
 
 
 class _Race:
-    def __init__(self, stored: str | None, catch_up: Callable[[], Awaitable[None]]) -> None:
-        self._catch_up: Final = catch_up
+    def __init__(self, steps: Steps, entry: str, stored: str | None, *, is_at_once: bool) -> None:
+        self._steps: Final = steps
+        self._entry: Final = entry
+        self.is_at_once: bool = is_at_once
+        """The winner takes no pause, so the branches before it get only to their first one."""
         self.stored: str | None = stored
         """The winner of an earlier start."""
         self.winner: str | None = None
@@ -54,17 +56,20 @@ class _Race:
         _BRANCHES.set((*_BRANCHES.get(), (self, label)))
         next_round = asyncio.get_running_loop().create_future()
         next_round.get_loop().call_soon(next_round.set_result, None)
+        names = len(self._steps.names)
         try:
             value = await branch
             # Without a pause the others are not as far as they were. An error is not stored, and must win again.
-            if not next_round.done():
-                await self._catch_up()
+            if not next_round.done() and not self.is_at_once:
+                await self._steps.sequencer.catch_up(self._entry)
                 if self.stored is not None and self.begun < len(self.tasks):
                     await asyncio.sleep(0)
             return value
         finally:
             if self.winner is None and self.stored in (None, label):
                 self.winner = label
+                has_no_events = not next_round.done() and len(self._steps.names) == names
+                self.is_at_once |= self.stored is None and (self.begun < len(self.tasks) or has_no_events)
                 # At once: a branch whose event came in the same turn must not take it, or a message would be lost.
                 # A cancel of the whole race has reached all branches, and a second one would cut their cleanups off.
                 for other, task in self.tasks.items():
@@ -105,7 +110,7 @@ async def first(
         steps.check_unused(at_once)
         if at_once in (await steps.journal.read()).steps:
             entry = at_once
-        race = _Race(await _read_winner(steps, entry, branches), partial(steps.sequencer.catch_up, entry))
+        race = _Race(steps, entry, await _read_winner(steps, entry, branches), is_at_once=entry == at_once)
         for label, branch in branches.items():
             if isinstance(branch, Time):
                 pending.append(branch := sleep(f"{name}: {label}", branch))
@@ -125,7 +130,7 @@ async def first(
                 each.close()
             elif isinstance(each, asyncio.Future):
                 each.cancel()
-    if race.stored is None and race.begun < len(branches):
+    if race.is_at_once:
         entry = at_once
     if await steps.begin(entry) is None:
         await steps.succeed(entry, steps.now_ms(), race.winner)
