@@ -92,27 +92,3 @@ async def test_a_task_that_the_cancel_does_not_reach_goes_on_at_later_starts(ff,
     if wait == "wait":
         await run.signal("paid")
     assert await run.result() == "asked"
-
-
-@app.task
-async def loses_in_a_report(ctx: Context, more: dict[str, str]) -> None:
-    async def reports() -> None:
-        await ctx.progress(1)
-        await ctx.step(ctx.unique_name("pay"), paid.append, "never")
-
-    async def choose() -> None:
-        await ctx.first("source", fresh=reports(), cached=at_once(), **more)
-        await ctx.step(ctx.unique_name("pay"), paid.append, "once")
-
-    await asyncio.gather(choose(), ctx.step("beside", at_once))
-    await ctx.sleep("nap", 1)
-
-
-paid: list[str] = []
-
-
-@pytest.mark.parametrize("more", [{}, {"late": "1m"}])
-async def test_a_branch_that_lost_at_once_gets_no_further_later(ff, more) -> None:
-    paid.clear()
-    await (await ff.submit(loses_in_a_report, more=more)).result()
-    assert paid == ["once"]

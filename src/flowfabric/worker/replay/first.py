@@ -24,7 +24,7 @@ from flowfabric.deadlines import cancels_of
 from flowfabric.worker.branches import ROUNDS_BEFORE_PAUSE
 from flowfabric.worker.errors import PermanentError
 from flowfabric.worker.held_calls import give_up
-from flowfabric.worker.step_records import names_of_choice
+from flowfabric.worker.step_records import name_given_up, names_of_choice
 
 if TYPE_CHECKING:
     from flowfabric.worker.steps import Steps
@@ -37,11 +37,12 @@ _BRANCHES: Final[ContextVar[tuple[tuple[_Race, str], ...]]] = ContextVar("flowfa
 
 
 class _Race:
-    def __init__(self, steps: Steps, entry: str, stored: str | None, *, is_at_once: bool) -> None:
+    def __init__(self, steps: Steps, entry: str, stored: str | None, *, was_at_once: bool) -> None:
         self._steps: Final = steps
         self._entry: Final = entry
-        self.is_at_once: bool = is_at_once
-        """The winner takes no pause, so the branches before it get only to their first one."""
+        self._was_at_once: Final = was_at_once
+        """An earlier start's winner took no pause, so the branches before it got only to their first one."""
+        self.is_at_once: bool = was_at_once and stored is not None
         self.stored: str | None = stored
         """The winner of an earlier start."""
         self.winner: str | None = None
@@ -60,7 +61,7 @@ class _Race:
         try:
             value = await branch
             # Without a pause the others are not as far as they were. An error is not stored, and must win again.
-            if not next_round.done() and not self.is_at_once:
+            if not next_round.done() and not self._was_at_once:
                 await self._steps.sequencer.catch_up(self._entry)
                 if self.stored is not None and self.begun < len(self.tasks):
                     await asyncio.sleep(0)
@@ -108,9 +109,10 @@ async def first(
         _check(name, entry, branches)
         steps.check_unused(entry)
         steps.check_unused(at_once)
-        if at_once in (await steps.journal.read()).steps:
-            entry = at_once
-        race = _Race(steps, entry, await _read_winner(steps, entry, branches), is_at_once=entry == at_once)
+        stored = (await steps.journal.read()).steps
+        entry = at_once if at_once in stored else entry
+        was_at_once = entry == at_once or name_given_up(at_once, 1) in stored
+        race = _Race(steps, entry, await _read_winner(steps, entry, branches), was_at_once=was_at_once)
         for label, branch in branches.items():
             if isinstance(branch, Time):
                 pending.append(branch := sleep(f"{name}: {label}", branch))
@@ -121,6 +123,11 @@ async def first(
             await asyncio.gather(*race.tasks.values(), return_exceptions=True)
             assert race.winner is not None, "the last branch to end wins, or the stored one"
             value = race.tasks[race.winner].result()
+        except asyncio.CancelledError as error:
+            if race.is_at_once and race.stored is None:  # else a later start would begin the other branches
+                steps.running += 1
+                steps.cut(at_once, 0, error)
+            raise
         finally:
             race.tasks.clear()  # their contexts refer to the race
     finally:

@@ -1,0 +1,103 @@
+"""Numbered steps keep their numbers beside races and time limits that are decided without any pause.
+
+`FLOWFABRIC_NUMBER_SEEDS` sets the number of seeds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from collections import Counter
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from flowfabric import App, Context
+
+SEEDS = int(os.environ.get("FLOWFABRIC_NUMBER_SEEDS", "60"))
+LEAVES = (*["step"] * 5, "give", "give", "give", "progress", "progress", "key", "flush", "nap")
+BLOCKS = ("series", "series", "first", "first", "first", "gather", "timeout", "reserve")
+app = App("numbers")
+paid: Counter[str] = Counter()
+results: list[Any] = []
+
+Plan = list
+"""A leaf or block, its seconds, and its inner plans."""
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    paid.clear()
+    results.clear()
+    return app
+
+
+def draw(chance: random.Random, depth: int = 0) -> Plan:
+    way = chance.choice(LEAVES * (depth > 0) + BLOCKS * 2 * (depth < 3))
+    count = 0 if way in LEAVES else 1 if way in ("timeout", "reserve") else chance.choice([2, 2, 3])
+    return [way, chance.choice([0, 0, 0, 1, 2]), *(draw(chance, depth + 1) for _ in range(count))]
+
+
+async def pay(name: str, seconds: int) -> str:
+    if seconds:
+        await asyncio.sleep(seconds)  # sleeps: by virtual time
+    paid[name] += 1
+    return name
+
+
+async def play(ctx: Context, plan: Plan, name: str) -> Any:
+    way, seconds, *plans = plan
+    inner = (play(ctx, each, f"{name}.{number}") for number, each in enumerate(plans))
+    match way:
+        case "step":
+            assert await ctx.step(ctx.unique_name("pay"), pay, name, seconds) == name
+        case "progress":
+            await ctx.progress(1)
+        case "key":
+            await ctx.step_key(name)
+        case "flush":
+            await ctx.stream(name)
+            await ctx.flush()
+        case "nap":
+            await ctx.sleep(name, seconds + 1)
+        case "series":
+            return [await each for each in inner]
+        case "gather":
+            return await asyncio.gather(*inner)
+        case "first":
+            branches = {f"branch{number}": each for number, each in enumerate(inner)}
+            return await ctx.first(name, **branches, **({"late": seconds} if seconds else {}))
+        case "reserve":
+            async with ctx.reserve(tokens=1):
+                return await next(inner)
+        case "timeout":
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds / 2):
+                    return await next(inner)
+    return name
+
+
+@app.task
+async def plays(ctx: Context, plan: Plan) -> None:
+    results.append([await play(ctx, plan, "item"), await play(ctx, ["step", 0], "last")])
+    await ctx.sleep("rest", 1)
+
+
+STEP, GIVE = ["step", 0], ["give", 0]
+REPORTS = ["series", 0, ["progress", 0], STEP]
+AT_ONCE = ["first", 0, GIVE, ["step", 2]]
+PLANS = [
+    *(["gather", 0, ["first", late, REPORTS, GIVE], STEP] for late in (0, 1)),
+    ["timeout", 0, AT_ONCE],
+    ["first", 0, AT_ONCE, STEP],
+    ["first", 0, AT_ONCE, GIVE],
+    *(draw(random.Random(seed)) for seed in range(SEEDS)),
+]
+
+
+@pytest.mark.parametrize("plan", PLANS)
+async def test_each_start_gives_the_same_numbers(ff, plan) -> None:
+    await (await ff.submit(plays, plan=plan)).result()
+    assert (results[0], {*paid.values()}) == (results[-1], {1}), (plan, paid)
