@@ -17,11 +17,12 @@ import pytest
 from flowfabric import App, Context
 
 SEEDS = int(os.environ.get("FLOWFABRIC_NUMBER_SEEDS", "60"))
-LEAVES = (*["step"] * 5, "give", "give", "give", "progress", "progress", "key", "flush", "nap")
+LEAVES = (*["step"] * 5, "give", "give", "give", "progress", "progress", "key", "flush", "nap", "delay")
 BLOCKS = ("series", "series", "first", "first", "first", "gather", "timeout", "reserve")
 app = App("numbers")
 paid: Counter[str] = Counter()
 results: list[Any] = []
+delayed: set[str] = set()
 
 Plan = list
 """A leaf or block, its seconds, and its inner plans."""
@@ -29,8 +30,8 @@ Plan = list
 
 @pytest.fixture
 def flowfabric_app() -> App:
-    paid.clear()
-    results.clear()
+    for each in (paid, results, delayed):
+        each.clear()
     return app
 
 
@@ -62,6 +63,9 @@ async def play(ctx: Context, plan: Plan, name: str) -> Any:
             await ctx.flush()
         case "nap":
             await ctx.sleep(name, seconds + 1)
+        case "delay" if name not in delayed:
+            delayed.add(name)
+            await ctx.delay(1)
         case "series":
             return [await each for each in inner]
         case "gather":
@@ -91,8 +95,7 @@ AT_ONCE = ["first", 0, GIVE, ["step", 2]]
 PLANS = [
     *(["gather", 0, ["first", late, REPORTS, GIVE], STEP] for late in (0, 1)),
     ["timeout", 0, AT_ONCE],
-    ["first", 0, AT_ONCE, STEP],
-    ["first", 0, AT_ONCE, GIVE],
+    ["gather", 0, AT_ONCE, ["gather", 0, ["step", 1], ["delay", 0]]],
     *(draw(random.Random(seed)) for seed in range(SEEDS)),
 ]
 

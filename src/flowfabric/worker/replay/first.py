@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from datetime import datetime, timedelta
@@ -17,14 +17,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from flowfabric.blocks import block
 from flowfabric.client.durations import Duration, instant_ms, milliseconds
 from flowfabric.contract.errors import Misuse
-from flowfabric.contract.step import StepDone
-from flowfabric.deadlines import cancels_of
+from flowfabric.contract.payloads import Payload
+from flowfabric.contract.step import NOTE, StepDone
+from flowfabric.deadlines import cancels_of, drop_error
 from flowfabric.worker.branches import ROUNDS_BEFORE_PAUSE
-from flowfabric.worker.errors import PermanentError
+from flowfabric.worker.errors import PauseRequested, PermanentError
 from flowfabric.worker.held_calls import give_up
-from flowfabric.worker.step_records import name_given_up, names_of_choice
+from flowfabric.worker.step_records import name_left_open, names_of_choice
 
 if TYPE_CHECKING:
     from flowfabric.worker.steps import Steps
@@ -78,6 +80,18 @@ class _Race:
                         task.cancel()
                 self.is_decided.set()
 
+    @block
+    def noted_if_cut(self, entry: str) -> Generator[None]:
+        """Note a choice made at once if a cancel or pause comes before its entry. Else other branches begin later."""
+        try:
+            yield
+        except (asyncio.CancelledError, PauseRequested):
+            steps, name = self._steps, name_left_open(entry)
+            if self.is_at_once and not (self._was_at_once or steps.run.ended or steps.journal.has(name)):
+                note = StepDone(name=name, payload=Payload(b'""', NOTE))
+                steps.sequencer.store(note, is_event=False).add_done_callback(drop_error)
+            raise
+
 
 def is_in_branch() -> bool:
     """Say whether the current task belongs to a branch of `ctx.first`."""
@@ -111,7 +125,7 @@ async def first(
         steps.check_unused(at_once)
         stored = (await steps.journal.read()).steps
         entry = at_once if at_once in stored else entry
-        was_at_once = entry == at_once or name_given_up(at_once, 1) in stored
+        was_at_once = entry == at_once or name_left_open(at_once) in stored
         race = _Race(steps, entry, await _read_winner(steps, entry, branches), was_at_once=was_at_once)
         for label, branch in branches.items():
             if isinstance(branch, Time):
@@ -120,14 +134,10 @@ async def first(
             if entry == at_once and label == race.stored:
                 break
         try:
-            await asyncio.gather(*race.tasks.values(), return_exceptions=True)
+            with race.noted_if_cut(at_once):
+                await asyncio.gather(*race.tasks.values(), return_exceptions=True)
             assert race.winner is not None, "the last branch to end wins, or the stored one"
             value = race.tasks[race.winner].result()
-        except asyncio.CancelledError as error:
-            if race.is_at_once and race.stored is None:  # else a later start would begin the other branches
-                steps.running += 1
-                steps.cut(at_once, 0, error)
-            raise
         finally:
             race.tasks.clear()  # their contexts refer to the race
     finally:
@@ -139,8 +149,9 @@ async def first(
                 each.cancel()
     if race.is_at_once:
         entry = at_once
-    if await steps.begin(entry) is None:
-        await steps.succeed(entry, steps.now_ms(), race.winner)
+    with race.noted_if_cut(at_once):
+        if await steps.begin(entry) is None:
+            await steps.succeed(entry, steps.now_ms(), race.winner)
     return race.winner, value
 
 
