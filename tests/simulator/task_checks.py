@@ -276,7 +276,7 @@ def check_answers(outcome: Outcome, history: History) -> None:
 def check_numbered_steps(outcome: Outcome, history: History) -> None:
     """A step that `ctx.unique_name` has named returns its own result."""
     for note in history.notes["swapped"]:
-        is_warned = outcome.was_rerun(note.run) and any(
+        is_warned = (outcome.was_rerun(note.run) or history.counts[note.run, "note holds"]) and any(
             note.run in line and "got its number" in line for line in history.warnings
         )
         if outcome.knows_its_steps(note.run) and not is_warned and not _has_changed(history, note.run):

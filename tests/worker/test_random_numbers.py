@@ -14,11 +14,23 @@ from typing import Any
 
 import pytest
 
-from flowfabric import App, Context
+from flowfabric import App, Context, StepFailed
 
 SEEDS = int(os.environ.get("FLOWFABRIC_NUMBER_SEEDS", "60"))
-LEAVES = (*["step"] * 5, "give", "give", "give", "progress", "progress", "key", "flush", "nap", "delay")
-BLOCKS = ("series", "series", "first", "first", "first", "gather", "timeout", "reserve")
+LEAVES = (
+    *["step"] * 5,
+    "give",
+    "give",
+    "give",
+    "progress",
+    "progress",
+    "key",
+    "flush",
+    "nap",
+    "delay",
+    "caught",
+)
+BLOCKS = ("series", "series", "first", "first", "first", "gather", "timeout", "reserve", "background")
 app = App("numbers")
 paid: Counter[str] = Counter()
 results: list[Any] = []
@@ -48,12 +60,25 @@ async def pay(name: str, seconds: int) -> str:
     return name
 
 
+async def fail() -> None:
+    raise ConnectionError
+
+
 async def play(ctx: Context, plan: Plan, name: str) -> Any:
     way, seconds, *plans = plan
     inner = (play(ctx, each, f"{name}.{number}") for number, each in enumerate(plans))
     match way:
         case "step":
             assert await ctx.step(ctx.unique_name("pay"), pay, name, seconds) == name
+        case "caught":
+            with suppress(StepFailed):
+                await ctx.step(ctx.unique_name("pay"), fail)
+        case "background":
+            branch = asyncio.ensure_future(next(inner))
+            try:
+                return [[await each for each in inner], await branch]
+            finally:
+                branch.cancel()
         case "progress":
             await ctx.progress(1)
         case "key":
@@ -95,6 +120,7 @@ AT_ONCE = ["first", 0, GIVE, ["step", 2]]
 PLANS = [
     *(["gather", 0, ["first", late, REPORTS, GIVE], STEP] for late in (0, 1)),
     ["timeout", 0, AT_ONCE],
+    ["background", 0, STEP, ["caught", 0], STEP],
     ["gather", 0, AT_ONCE, ["gather", 0, ["step", 1], ["delay", 0]]],
     *(draw(random.Random(seed)) for seed in range(SEEDS)),
 ]
