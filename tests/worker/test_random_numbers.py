@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from flowfabric import App, Context, StepFailed
+from flowfabric import App, BudgetExhausted, Context, StepFailed
 
 SEEDS = int(os.environ.get("FLOWFABRIC_NUMBER_SEEDS", "60"))
 LEAVES = (
@@ -29,6 +29,7 @@ LEAVES = (
     "nap",
     "delay",
     "caught",
+    "refused",
 )
 BLOCKS = ("series", "series", "first", "first", "first", "gather", "timeout", "reserve", "background")
 app = App("numbers")
@@ -73,6 +74,10 @@ async def play(ctx: Context, plan: Plan, name: str) -> Any:
         case "caught":
             with suppress(StepFailed):
                 await ctx.step(ctx.unique_name("pay"), fail)
+        case "refused":
+            with suppress(BudgetExhausted):
+                async with ctx.reserve(tokens=1_000):
+                    await play(ctx, STEP, name)
         case "background":
             branch = asyncio.ensure_future(next(inner))
             try:
@@ -108,7 +113,7 @@ async def play(ctx: Context, plan: Plan, name: str) -> Any:
     return name
 
 
-@app.task
+@app.task(budget="tokens")
 async def plays(ctx: Context, plan: Plan) -> None:
     results.append([await play(ctx, plan, "item"), await play(ctx, ["step", 0], "last")])
     await ctx.sleep("rest", 1)
@@ -120,6 +125,7 @@ AT_ONCE = ["first", 0, GIVE, ["step", 2]]
 PLANS = [
     *(["gather", 0, ["first", late, REPORTS, GIVE], STEP] for late in (0, 1)),
     ["timeout", 0, AT_ONCE],
+    ["timeout", 0, ["refused", 0]],
     ["background", 0, STEP, ["caught", 0], STEP],
     ["gather", 0, AT_ONCE, ["gather", 0, ["step", 1], ["delay", 0]]],
     *(draw(random.Random(seed)) for seed in range(SEEDS)),
@@ -128,5 +134,6 @@ PLANS = [
 
 @pytest.mark.parametrize("plan", PLANS)
 async def test_each_start_gives_the_same_numbers(ff, plan) -> None:
+    await ff.client.budgets.set("tokens", {"tokens": 100}, on_hard_limit="fail")
     await (await ff.submit(plays, plan=plan)).result()
     assert (results[0], {*paid.values()}) == (results[-1], {1}), (plan, paid)

@@ -8,6 +8,9 @@ from contextlib import suppress
 import pytest
 
 from flowfabric import App, BudgetExhausted, Client, Context, SyncContext
+from flowfabric.contract.payloads import Payload
+from flowfabric.contract.step import NOTE, StepDone
+from flowfabric.worker.steps import steps_of
 
 app = App("room")
 paid: list[str] = []
@@ -293,3 +296,18 @@ async def test_reports_outside_of_steps_stop_after_the_limit(ff) -> None:
     await ff.client.budgets.set("tokens", {"tokens": 15}, on_hard_limit="fail")
     assert await (await ff.submit(reports_on)).state == "failed"
     assert paid == ["a", "b", "c"]
+
+
+@app.task(budget="tokens")
+async def was_cancelled_at_a_refusal(ctx: Context) -> str:
+    if not ctx.is_resumed:  # as its former code has left it
+        entry = StepDone(name="reservation 1: no room 1: given up", payload=Payload(b"[false,0]", NOTE))
+        await steps_of(ctx._run).journal.store([entry])
+        await ctx.delay("1s")
+    async with ctx.reserve(tokens=10):
+        return await ctx.step("draft", buy, ctx, "draft")
+
+
+async def test_a_refusal_that_is_no_longer_cancelled_is_checked_again(ff) -> None:
+    run = await begin(ff, was_cancelled_at_a_refusal, 100, "fail")
+    assert await run.result() == "draft"

@@ -9,7 +9,7 @@ from typing import Final
 from flowfabric.contract.step import short_name
 from flowfabric.worker.errors import PermanentError
 from flowfabric.worker.in_step import is_in_step
-from flowfabric.worker.step_records import failure_in
+from flowfabric.worker.step_records import failure_in, name_given_up
 from flowfabric.worker.steps import Steps
 
 Check = Callable[[], Awaitable[None]]
@@ -44,7 +44,8 @@ async def unless_refused(steps: Steps, name: str, check: Check) -> None:
     if is_in_step():  # the step's own outcome is stored
         return await check()
     entry, refusal = _entry_of(steps, name), None
-    if entry not in (await steps.journal.read()).steps:
+    stored = (await steps.journal.read()).steps
+    if entry not in stored and name_given_up(entry, 1) not in stored:
         try:
             return await check()
         except PermanentError as error:
@@ -52,7 +53,9 @@ async def unless_refused(steps: Steps, name: str, check: Check) -> None:
     steps.refusals[str(name)] += 1
     if (known := await steps.begin(entry)) is not None:
         failure_in(known).reraise()
-    assert refusal is not None, "it is stored, or new"
+    if refusal is None:  # the handler had cancelled this branch at its refusal, and no longer does
+        steps.drop(entry)
+        return await unless_refused(steps, name, check)
     failed = await steps.fail(entry, steps.now_ms(), refusal)
     failed.__cause__ = refusal
     failed.reraise()
