@@ -1,4 +1,4 @@
-"""Numbered steps keep their numbers beside races and time limits that are decided without any pause.
+"""Numbered steps keep their numbers beside races, time limits, failures and refusals that take no time.
 
 `FLOWFABRIC_NUMBER_SEEDS` sets the number of seeds.
 """
