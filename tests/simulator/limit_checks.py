@@ -16,6 +16,8 @@ from tests.simulator.lateness import DELAYING_FAULTS
 from tests.simulator.outcome import NEVER, Outcome
 
 LEASES_IN_VAIN_MAX = 100
+WAITING_CLAIMS_MAX = 8
+"""A claim that waits in the store knows of no gate that closes meanwhile. So each may get a run that has woken."""
 QUOTAS = {"gate", *(f"kind:{kind}" for kind in ("capped", "tenant", "threaded", "rated", "run_rated"))}
 
 
@@ -151,7 +153,7 @@ def check_churn(outcome: Outcome, history: History) -> None:
     """A run that waits for a limit is not leased again and again."""
     for run_id, run in outcome.runs.items():
         leases = max((event.lease_epoch for event in run.lease_events), default=0)
-        if leases > len(outcome.leased_at[run_id]) + LEASES_IN_VAIN_MAX:
+        if leases > len(outcome.leased_at[run_id]) * (1 + WAITING_CLAIMS_MAX) + LEASES_IN_VAIN_MAX:
             history.violate("a run is leased again and again", leases, run_id)
 
 

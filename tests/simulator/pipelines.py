@@ -62,4 +62,11 @@ def _draw_branch(drawer: Drawer) -> Item:
         step = {"do": "step", "name": f"step{place}n", "seconds": 0, "unique": 1}
         call = {"do": "call", "name": f"call{place}n", "how": "call", "unnamed": 1, "catch": 0}
         items.append(drawer.chance.choice([step, call | {"kinds": ["simple"], "plans": [[]]}]))
-    return {"do": "series", "name": f"seriesp.{BRANCH}", "items": items}
+    return _failing_only_in_steps({"do": "series", "name": f"seriesp.{BRANCH}", "items": items})
+
+
+def _failing_only_in_steps(item: Item) -> Item:
+    """The manual asks branches that fail outside of steps for names of their own."""
+    if item["do"] == "fail":
+        return {"do": "progress", "name": item["name"]}
+    return item | ({"items": [*map(_failing_only_in_steps, item["items"])]} if "items" in item else {})

@@ -1,4 +1,5 @@
-"""Numbered steps keep their numbers beside races, time limits, failures and refusals that take no time.
+"""Numbered steps keep their numbers beside races, time limits, failures and refusals that take no time,
+and beside cancels that take some.
 
 `FLOWFABRIC_NUMBER_SEEDS` sets the number of seeds.
 """
@@ -12,6 +13,7 @@ from collections import Counter
 from contextlib import suppress
 from typing import Any
 
+import anyio
 import pytest
 
 from flowfabric import App, BudgetExhausted, Context, StepFailed
@@ -30,8 +32,10 @@ LEAVES = (
     "delay",
     "caught",
     "refused",
+    *["tidy"] * 3,
 )
-BLOCKS = ("series", "series", "first", "first", "first", "gather", "timeout", "reserve", "background")
+LIMITS = ("timeout", "wait_for", "scope")
+BLOCKS = (*["series", "first", "gather"] * 2, "first", "reserve", "background", "group", "race", *LIMITS)
 app = App("numbers")
 paid: Counter[str] = Counter()
 results: list[Any] = []
@@ -48,10 +52,13 @@ def flowfabric_app() -> App:
     return app
 
 
-def draw(chance: random.Random, depth: int = 0) -> Plan:
+def draw(chance: random.Random, depth: int = 0, *, is_in_scope: bool = False) -> Plan:
     way = chance.choice(LEAVES * (depth > 0) + BLOCKS * 2 * (depth < 3))
-    count = 0 if way in LEAVES else 1 if way in ("timeout", "reserve") else chance.choice([2, 2, 3])
-    return [way, chance.choice([0, 0, 0, 1, 2]), *(draw(chance, depth + 1) for _ in range(count))]
+    if is_in_scope and way in ("group", "race"):  # AnyIO loses its cancel in these, also outside of tasks
+        way = "first"
+    count = 0 if way in LEAVES else 1 if way in (*LIMITS, "reserve") else chance.choice([2, 2, 3])
+    inner = (draw(chance, depth + 1, is_in_scope=is_in_scope or way == "scope") for _ in range(count))
+    return [way, chance.choice([0, 0, 0, 1, 2]), *inner]
 
 
 async def pay(name: str, seconds: int) -> str:
@@ -61,7 +68,18 @@ async def pay(name: str, seconds: int) -> str:
     return name
 
 
-async def fail() -> None:
+async def pay_tidily(name: str, seconds: int) -> str:
+    try:
+        return await pay(name, seconds + 1)
+    except asyncio.CancelledError:
+        with anyio.CancelScope(shield=True):
+            await asyncio.sleep(random.Random(name).choice([0.1, 0.5, 1, 2]))  # sleeps: by virtual time
+        raise
+
+
+async def fail(seconds: float = 0) -> None:
+    if seconds:
+        await asyncio.sleep(seconds)  # sleeps: by virtual time
     raise ConnectionError
 
 
@@ -71,6 +89,8 @@ async def play(ctx: Context, plan: Plan, name: str) -> Any:
     match way:
         case "step":
             assert await ctx.step(ctx.unique_name("pay"), pay, name, seconds) == name
+        case "tidy":
+            assert await ctx.step(ctx.unique_name("pay"), pay_tidily, name, seconds) == name
         case "caught":
             with suppress(StepFailed):
                 await ctx.step(ctx.unique_name("pay"), fail)
@@ -110,6 +130,27 @@ async def play(ctx: Context, plan: Plan, name: str) -> Any:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds / 2):
                     return await next(inner)
+        case "wait_for":
+            with suppress(TimeoutError):
+                return await asyncio.wait_for(next(inner), seconds / 2 + 0.5)
+        case "scope":
+            with anyio.move_on_after(seconds / 2 + 0.5):
+                return await next(inner)
+        case "group":
+            with suppress(BaseExceptionGroup):
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(ctx.step(name, fail, seconds / 2))
+                    for each in inner:
+                        group.create_task(each)
+        case "race":
+            tasks = [*map(asyncio.create_task, inner)]
+            try:
+                await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+                return [each.done() for each in tasks]
+            finally:
+                for each in tasks:
+                    each.cancel()
+                await asyncio.gather(*tasks, return_exceptions=True)
     return name
 
 
@@ -128,6 +169,14 @@ PLANS = [
     ["timeout", 0, ["refused", 0]],
     ["background", 0, STEP, ["caught", 0], STEP],
     ["gather", 0, AT_ONCE, ["gather", 0, ["step", 1], ["delay", 0]]],
+    ["scope", 0, ["first", 0, ["tidy", 2], ["progress", 0]]],
+    ["race", 0, STEP, ["race", 0, GIVE, GIVE]],
+    ["background", 0, ["first", 0, ["reserve", 0, GIVE], GIVE], ["flush", 0], ["refused", 0]],
+    *(
+        ["gather", 0, ["series", 0, [limit, 1, ["tidy", 2]], STEP], ["series", 0, ["step", 1], STEP, *rest]]
+        for limit in (*LIMITS, "group")
+        for rest in ([], [["delay", 0]])
+    ),
     *(draw(random.Random(seed)) for seed in range(SEEDS)),
 ]
 

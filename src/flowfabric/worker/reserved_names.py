@@ -10,12 +10,22 @@ from flowfabric.contract.step import BEGUN_ANEW, FORGOTTEN, INPUT, KEY, TO_UNDO
 from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.journal import DETOUR
 from flowfabric.worker.replay.timers import EXPIRED
+from flowfabric.worker.step_records import names_of_cleanup
 from flowfabric.worker.steps import Steps
 from flowfabric.worker.task_output import TaskLog
 
 _PREFIXES: Final = (DETOUR, EXPIRED, FORGOTTEN, INPUT, KEY, TO_UNDO, WRITTEN)
 _SUFFIXES: Final = frozenset(
-    {"came", "first arguments", "formerly", "given up", "inside", "left open", "perhaps"}
+    (
+        "came",
+        "first arguments",
+        "formerly",
+        "inside",
+        "left open",
+        "perhaps",
+        "given up",
+        *names_of_cleanup("given up"),
+    )
 )
 """Of the notes about a step, after its name and a colon."""
 

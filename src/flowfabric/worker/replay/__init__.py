@@ -20,10 +20,10 @@ The rule:
 `sequencer` carries out 1 to 4, with `turns` and `writes`, and `failures` 5. `timers` and `interception` make events of
 timers, with `cancel_scopes` for AnyIO.
 `large_results` reads a result before its turn.
-`late_cancels` lets a stored result arrive before a cancel. `open_waits` suspends a handler that runs no step, and
-`outside_steps` warns of other work that this cuts off. `first` is `ctx.first`. `frames` keeps a stream from
-repeating itself. `by_input` names the steps of frameworks that begin them in any order. `detours` keeps
-the numbered names after a forgotten failure from going to other work.
+`late_cancels` lets a stored result arrive before a cancel, and `cleanups` gives a slow cancel a turn.
+`open_waits` suspends a handler that runs no step, and `outside_steps` warns of other work that this cuts off. `first`
+is `ctx.first`. `frames` keeps a stream from repeating itself. `by_input` names the steps of frameworks that begin them
+in any order. `detours` keeps the numbered names after a forgotten failure from going to other work.
 
 One private attribute of asyncio is read, in `failures.is_retrieved`. `timers.site_of` reads frames, because released
 journals name timers after the function that set them, and `timers.timer_behind` the locals of the frame that raised a

@@ -155,8 +155,8 @@ class Failures:
             self.save(await self._journal.read(), is_event=False)
             await self._sequencer.store(None, is_event=False)
 
-    def save(self, kept: StoredJournal, *, is_event: bool = True) -> None:
-        """Queue the unsaved failures and cancels for storing. An error reaches the entry that is queued next."""
+    def save(self, kept: StoredJournal, *, is_event: bool = True) -> asyncio.Future[None] | None:
+        """Queue the unsaved failures and cancels, and return the last one's turn. An error reaches the next entry."""
         unsaved, self._unsaved = self._unsaved, []
         for each in unsaved:
             self._sequencer.causes.append((each.error, each.name))
@@ -165,6 +165,7 @@ class Failures:
                     self._sequencer.open_entries.append(each.name)
                 self._saving = self._sequencer.store(each.describe(), is_event=is_event and each.needs_turn)
                 self._saving.add_done_callback(drop_error)
+        return self._saving
 
     async def forget(self, error: BaseException) -> None:
         """Forget the steps and waits whose failure ends the attempt, and the timers and cancels that followed.

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
-from contextlib import AbstractContextManager
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping
+from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final
@@ -22,7 +22,7 @@ from flowfabric.client.durations import Duration, instant_ms, milliseconds
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.step import NOTE, StepDone
-from flowfabric.deadlines import cancels_of, drop_error
+from flowfabric.deadlines import cancels_of, drop_error, shield_from_scopes
 from flowfabric.worker.branches import ROUNDS_BEFORE_PAUSE
 from flowfabric.worker.errors import PauseRequested, PermanentError
 from flowfabric.worker.held_calls import give_up
@@ -93,6 +93,42 @@ class _Race:
             raise
 
 
+class _Relay(asyncio.Future[None]):
+    """Ends with a future, and passes a cancel on to it at once. Unlike that one, it then ends at once, too."""
+
+    def __init__(self, inner: asyncio.Future[Any]) -> None:
+        super().__init__()
+        self._inner: Final = inner
+        inner.add_done_callback(self._end)
+
+    def _end(self, inner: asyncio.Future[Any]) -> None:
+        drop_error(inner)
+        if not self.done():
+            self.set_result(None)
+
+    def cancel(self, msg: Any | None = None) -> bool:
+        self._inner.cancel(msg)
+        return super().cancel(msg)
+
+
+async def _join(tasks: Iterable[asyncio.Task[Any]]) -> None:
+    """Wait for all branches, also through a cancel.
+
+    A bare `gather` would raise the cancel of a branch, which a scope of AnyIO does not take for its own. That scope
+    would also cancel the branches again and again, and so cut their cleanups off.
+    """
+    ended = asyncio.gather(*tasks, return_exceptions=True)
+    try:
+        await _Relay(ended)
+    except asyncio.CancelledError:
+        while not ended.done():
+            with shield_from_scopes(), suppress(asyncio.CancelledError):
+                await _Relay(ended)
+        raise
+    finally:
+        del ended  # it leads to the owner of the race, whose error leads here
+
+
 def is_in_branch() -> bool:
     """Say whether the current task belongs to a branch of `ctx.first`."""
     return bool(_BRANCHES.get())
@@ -135,7 +171,7 @@ async def first(
                 break
         try:
             with race.noted_if_cut(at_once):
-                await asyncio.gather(*race.tasks.values(), return_exceptions=True)
+                await _join(race.tasks.values())
             assert race.winner is not None, "the last branch to end wins, or the stored one"
             value = race.tasks[race.winner].result()
         finally:

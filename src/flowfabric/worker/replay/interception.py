@@ -70,15 +70,10 @@ def _create_task(
     run.branches[task] = asyncio.current_task(run.loop)
     if run.calls and args:
         note_branch(task, args[0])
-    run.new_branches += 1
+    run.has_new_branches = True
     run.open_branches += 1
-    run.loop.call_soon(_has_begun, run)  # just after the task's first round
     task.add_done_callback(partial(_has_ended, run))
     return task
-
-
-def _has_begun(run: Attempt) -> None:
-    run.new_branches -= 1
 
 
 def _has_ended(run: Attempt, _: object) -> None:

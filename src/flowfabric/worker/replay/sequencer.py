@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
 from itertools import count, takewhile
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from flowfabric.contract.relations import called_by
 from flowfabric.contract.step import StepDone, StepInfo, name_came
@@ -28,6 +28,7 @@ from flowfabric.worker.replay.turns import (
     PATIENCE_MIN_S,
     Expectation,
     Turn,
+    Waiter,
     expect_steps,
     find_patience_s,
     just_before,
@@ -55,17 +56,6 @@ Value = TypeVar("Value")
 _IS_INSTANT: Final = ContextVar("flowfabric_is_instant", default=False)
 
 
-class _Waiter(NamedTuple):
-    turn: Turn
-    number: int
-    """The position of a stored event in the journal."""
-    ticket: int
-    name: str
-    released: asyncio.Future[None]
-    is_own: bool
-    is_call: bool
-
-
 class Sequencer:
     """The events of one start of a handler. Belongs to the worker's event loop."""
 
@@ -77,7 +67,7 @@ class Sequencer:
         self._expected: OrderedDict[str | TimerId, Expectation] = OrderedDict()
         """Stored events that the handler has not requested, in order."""
         self._has_arrivals: bool = False
-        self._waiters: list[_Waiter] = []
+        self._waiters: list[Waiter] = []
         """A heap."""
         self._tickets: count[int] = count()
         self._holds: int = 0
@@ -183,6 +173,12 @@ class Sequencer:
             turn = NEW if entry is None else just_before(entry.turn)
             await self._enqueue(turn, 0, "", is_own=False, is_call=False)
 
+    def request(self, name: str, turn: Turn, number: int = 0) -> asyncio.Future[None]:
+        """Return a future for the turn of an event that has raced with others."""
+        self._is_sequential = False
+        self.skip(name)
+        return self._enqueue(turn, number, name, is_own=False, is_call=False)
+
     def wait_for_earlier(self, step: StepInfo) -> asyncio.Future[None]:
         """Return a future that is done when the turn of a stored event is the next one."""
         is_own = asyncio.current_task() is self._run.own_task
@@ -254,7 +250,7 @@ class Sequencer:
             self._is_sequential and asyncio.current_task(self._run.loop) is self._run.own_task
         )
         released: asyncio.Future[None] = self._run.loop.create_future()
-        if self._is_sequential:
+        if self._is_sequential and not self._run.has_new_branches:
             released.cancel()
         else:
             self._calls.append(released)
@@ -262,8 +258,6 @@ class Sequencer:
         _IS_INSTANT.set(True)
         try:
             value = await call
-            if self._run.new_branches:  # they have begun meanwhile at a start where the call took time
-                await asyncio.sleep(0)
         except BaseException:
             released.cancel()
             raise
@@ -383,7 +377,7 @@ class Sequencer:
     def _is_replaying(self) -> bool:
         return bool(self._expected) or self._has_arrivals or self._next_waiter() is not None
 
-    def _next_waiter(self) -> _Waiter | None:
+    def _next_waiter(self) -> Waiter | None:
         while self._waiters and self._waiters[0].released.done():  # it was cancelled
             heapq.heappop(self._waiters)
         return self._waiters[0] if self._waiters else None
@@ -391,7 +385,7 @@ class Sequencer:
     def _enqueue(
         self, turn: Turn, number: int, name: str, *, is_own: bool, is_call: bool
     ) -> asyncio.Future[None]:
-        waiter = _Waiter(
+        waiter = Waiter(
             turn, number, next(self._tickets), name, self._run.loop.create_future(), is_own, is_call
         )
         heapq.heappush(self._waiters, waiter)
@@ -480,9 +474,9 @@ class Sequencer:
         if self._run.own_task is None and self._next_waiter() is not None:
             await asyncio.sleep(THREADS_ACT_WITHIN_S)
 
-    def _pop_turn(self, turn: Turn) -> list[_Waiter]:
+    def _pop_turn(self, turn: Turn) -> list[Waiter]:
         """Take the waiters of a turn. Consecutive ends of calls share one, so that their results are read together."""
-        found: list[_Waiter] = []
+        found: list[Waiter] = []
         only_calls = True
         while (waiter := self._next_waiter()) is not None:
             only_calls = only_calls and waiter.is_call
@@ -517,6 +511,8 @@ class Sequencer:
 
     async def _store_turn(self) -> None:
         """Store the steps that have finished, and release them."""
+        if self._run.has_new_branches:  # else the speed of the store decides how far they get
+            self._let_handler_run()
         stored = await self._write(batch := pop_batch(self._unstored))
         if self._countdown is not None:
             await self._countdown
@@ -577,7 +573,9 @@ class Sequencer:
         if self._rounds > 0:
             self._run.loop.call_soon(self._count_down, countdown)
             return
-        self._countdown = None
+        self._countdown, self._run.has_new_branches = None, False
+        if self._steps.tasks:
+            self._steps.cleanups.look()
         if not countdown.done():
             countdown.set_result(None)
 

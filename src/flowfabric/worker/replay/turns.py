@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from bisect import bisect_right
 from collections.abc import Mapping
@@ -38,6 +39,19 @@ def just_before(turn: Turn) -> Turn:
 def arrival_turn(at_ms: int) -> Turn:
     """Return the turn of an answer or an expiry that is not stored as a step yet."""
     return (1, at_ms)
+
+
+class Waiter(NamedTuple):
+    """A request for the turn of an event."""
+
+    turn: Turn
+    number: int
+    """The position of a stored event in the journal."""
+    ticket: int
+    name: str
+    released: asyncio.Future[None]
+    is_own: bool
+    is_call: bool
 
 
 class Expectation(NamedTuple):

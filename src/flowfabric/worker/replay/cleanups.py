@@ -1,0 +1,95 @@
+"""The end of a cancelled step is an event if its function takes time to clean up, and other events may come meanwhile.
+
+A later start calls no function, so the cancel would pass at once and overtake those events. One entry says that the
+cleanup has begun, and another one has the turn of its end. Without the second, the cancel waits for all stored events.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.contract.payloads import Payload
+from flowfabric.contract.step import NOTE, StepDone
+from flowfabric.deadlines import shield_from_scopes
+from flowfabric.worker.journal import StoredJournal
+from flowfabric.worker.replay.turns import NEW, stored_turn
+from flowfabric.worker.step_records import names_of_cleanup
+
+if TYPE_CHECKING:
+    from flowfabric.worker.steps import Steps
+
+
+class Cleanups:
+    """The slow cancels of one start of a handler. Belongs to the worker's event loop."""
+
+    def __init__(self, steps: Steps) -> None:
+        self._steps: Final = steps
+        self._slow: Final[set[str]] = set()
+        """By the names of their first entries."""
+        self.cancels_before: Final[dict[str, int]] = {}
+        """By step: the cancels that its task had when its function began."""
+
+    def look(self) -> None:
+        """Note the functions that have not ended of their cancel, now that the handler has acted on an event."""
+        steps = self._steps
+        for name in [name for name, task in steps.tasks.items() if task.cancelling()]:
+            is_cancelled = steps.tasks[name].cancelling() > self.cancels_before.get(name, 0)
+            may_race = steps.run.open_branches or steps.sequencer.has_timers
+            if is_cancelled and may_race and name not in steps.inner and not steps.sequencer.is_ending:
+                self._begin(name, asyncio.CancelledError())
+
+    async def end(self, name: str, error: BaseException) -> None:
+        """Wait for the turn of a step whose function has ended of a cancel, if that took time."""
+        steps = self._steps
+        begun, ended = names_of_cleanup(steps.name_next_cancel(name))
+        if begun in self._slow and steps.is_given_up_by(error) and steps.journal.kept is not None:
+            steps.failures.keep_later(error, ended, partial(_note, ended))
+            stored = steps.failures.save(steps.journal.kept)
+            if stored is not None and not steps.journal.had(ended):
+                await self._wait(stored, is_cancelled=True)
+
+    async def replay(self, name: str, kept: StoredJournal) -> None:
+        """Let the cancel of a step take as long as before. Returns if it was not slow, or has not come."""
+        sequencer, given_up = self._steps.sequencer, self._steps.name_next_cancel(name)
+        begun, ended = names_of_cleanup(given_up)
+        sequencer.skip(begun)
+        if (end := kept.steps.get(ended)) is not None:
+            turn = sequencer.request(ended, stored_turn(end), end.number)
+        elif begun in kept.steps and given_up not in kept.steps and name not in kept.steps:
+            turn = sequencer.request(begun, NEW)
+        else:
+            return
+        try:
+            await self._wait(turn, is_cancelled=False)
+        except asyncio.CancelledError as error:
+            if not sequencer.is_ending:
+                self._begin(name, error)
+                await self.end(name, error)
+            raise
+        finally:
+            turn.cancel()
+
+    def _begin(self, name: str, error: BaseException) -> None:
+        begun, _ = names_of_cleanup(self._steps.name_next_cancel(name))
+        if begun not in self._slow:
+            self._slow.add(begun)
+            self._steps.failures.keep_later(error, begun, partial(_note, begun))
+
+    async def _wait(self, turn: asyncio.Future[None], *, is_cancelled: bool) -> None:
+        """Wait for a turn. Then raise the latest cancel that has come meanwhile."""
+        cancels: list[asyncio.CancelledError] = []
+        while not turn.done() and not (cancels and self._steps.sequencer.is_ending):
+            try:
+                with shield_from_scopes() if is_cancelled or cancels else nullcontext():
+                    await asyncio.wait((turn,))
+            except asyncio.CancelledError as error:
+                cancels[:] = [error]
+        if cancels:
+            raise cancels.pop()  # no variable holds it: that would be a cycle with this frame
+
+
+def _note(name: str) -> StepDone:
+    return StepDone(name=name, payload=Payload(b'""', NOTE))
