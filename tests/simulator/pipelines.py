@@ -9,7 +9,7 @@ import json
 import random
 
 from tests.simulator.branching import Item
-from tests.simulator.drawer import Drawer, Event, draw_operation
+from tests.simulator.drawer import Drawer, Event, draw_operation, without_numbers_beside_errors
 
 WORK = (
     *("call", "step") * 4,
@@ -38,7 +38,7 @@ def draw_run(drawer: Drawer, run: str) -> list[Event]:
     ]
     together = chance.choice(["gather", "gather", "group", "collect"])
     plan = [
-        {"do": together, "name": f"{together}p", "items": branches},
+        without_numbers_beside_errors({"do": together, "name": f"{together}p", "items": branches}),
         {"do": "sleep", "name": "sleep", "seconds": 1},
     ]
     plan += chance.choice(
@@ -62,11 +62,4 @@ def _draw_branch(drawer: Drawer) -> Item:
         step = {"do": "step", "name": f"step{place}n", "seconds": 0, "unique": 1}
         call = {"do": "call", "name": f"call{place}n", "how": "call", "unnamed": 1, "catch": 0}
         items.append(drawer.chance.choice([step, call | {"kinds": ["simple"], "plans": [[]]}]))
-    return _failing_only_in_steps({"do": "series", "name": f"seriesp.{BRANCH}", "items": items})
-
-
-def _failing_only_in_steps(item: Item) -> Item:
-    """The manual asks branches that fail outside of steps for names of their own."""
-    if item["do"] == "fail":
-        return {"do": "progress", "name": item["name"]}
-    return item | ({"items": [*map(_failing_only_in_steps, item["items"])]} if "items" in item else {})
+    return {"do": "series", "name": f"seriesp.{BRANCH}", "items": items}

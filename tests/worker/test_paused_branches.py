@@ -328,3 +328,26 @@ async def test_a_cleanup_does_not_wait_for_ever_for_a_stopped_branch(ff, how) ->
     await ff.advance(minutes=2)
     assert await run.state == "suspended"
     assert await run.result() == 7
+
+
+@app.task
+async def awaits_a_waiting_branch(ctx: Context, pauses_in: str) -> bool:
+    branch = asyncio.create_task(ctx.wait_for_signal("review", about="the draft"))
+    try:
+        await ctx.step("draft", asyncio.sleep, 1)
+        if not paid:
+            paid.append(1)
+            await (asyncio.create_task(ctx.delay("1h")) if pauses_in == "a branch" else ctx.delay("1h"))
+    finally:
+        answer = await branch
+    return answer.approved
+
+
+@pytest.mark.parametrize("pauses_in", ["the task", "a branch"])
+async def test_a_pause_stops_the_open_waits_that_a_cleanup_awaits(ff, pauses_in) -> None:
+    run = await ff.submit(awaits_a_waiting_branch, pauses_in)
+    await ff.advance(seconds=2)
+    assert await run.state == "delayed"
+    await ff.advance(hours=1)
+    await run.approve()
+    assert await run.result()

@@ -170,6 +170,8 @@ PLANS = [
     ["background", 0, STEP, ["caught", 0], STEP],
     ["gather", 0, AT_ONCE, ["gather", 0, ["step", 1], ["delay", 0]]],
     ["scope", 0, ["first", 0, ["tidy", 2], ["progress", 0]]],
+    ["scope", 0, ["wait_for", 1, ["step", 2]]],
+    ["scope", 1, ["timeout", 3, ["tidy", 2]]],
     ["race", 0, STEP, ["race", 0, GIVE, GIVE]],
     ["background", 0, ["first", 0, ["reserve", 0, GIVE], GIVE], ["flush", 0], ["refused", 0]],
     *(

@@ -19,7 +19,7 @@ from pydantic import BaseModel, Field, RootModel, field_serializer
 from flowfabric import App, Context, each
 from flowfabric.client.values import encode_json
 from flowfabric.worker.answers import encode_about
-from flowfabric.worker.attempt import frame_payload
+from flowfabric.worker.frame_values import frame_payload
 
 NAMES = frozenset("abcdefgh")
 Colour = enum.Enum("Colour", "red green blue black white grey")

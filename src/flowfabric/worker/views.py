@@ -171,7 +171,8 @@ class HandlerView(View):
         """Return a name for a step or wait that is not used yet: this one, or one with a number, as in "ask (2)".
 
         It is the same at each start of the task that asks for its names in the same order. Inside of a step it
-        has that step's name, as in "ask in research (2)".
+        has that step's name, as in "ask in research (2)". Branches that can fail outside of steps need a word each,
+        or a retry may swap their results.
         """
         steps = steps_of(self._run)
         with steps.calls.lock:

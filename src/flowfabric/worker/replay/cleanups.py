@@ -86,7 +86,10 @@ class Cleanups:
                 with shield_from_scopes() if is_cancelled or cancels else nullcontext():
                     await asyncio.wait((turn,))
             except asyncio.CancelledError as error:
-                cancels[:] = [error]
+                if cancels:  # as in the cleanup. AnyIO finds its own cancel behind a later one.
+                    error.__context__ = cancels[0]
+                cancels[1:] = [error]
+        del cancels[:-1]
         if cancels:
             raise cancels.pop()  # no variable holds it: that would be a cycle with this frame
 

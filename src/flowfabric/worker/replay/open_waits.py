@@ -140,6 +140,11 @@ class OpenWaits:
             await asyncio.wait(ends, timeout=limits.STEPS_FINISH_WITHIN_MS / 1_000)
 
     @property
+    def tasks(self) -> list[asyncio.Task[Any] | None]:
+        """The branches at open waits."""
+        return [waiter.task for waiter in self._open.values()]
+
+    @property
     def is_working(self) -> bool:
         """Whether a wait is open or being considered."""
         return bool(self._open) or (self._considering is not None and not self._considering.done())
