@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import zlib
 from typing import Any
 
 from tests.simulator.cooperating import COOPERATING
@@ -190,6 +191,8 @@ class Drawer:
                 item |= maybe(0.15 * ("undo" in item), undo_failures=[1, 2])
                 item |= maybe(0.3 * ("undo" not in item), unique=[1])
                 item |= maybe(0.3 * ("unique" not in item), keyed=[1])
+                if item["seconds"] > 1 and (lot := zlib.crc32(repr(item).encode()) % 6) < 3:
+                    item["tidies"] = [0.002, 0.05, 0.3][lot]
             case _ if do in BRANCHING:
                 inner = ["step"] * 9 + [
                     "nested",

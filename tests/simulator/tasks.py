@@ -26,6 +26,7 @@ from flowfabric import (
 )
 from flowfabric.contract.errors import Corrupt
 from flowfabric.contract.policies import StreamPolicy
+from flowfabric.deadlines import shield_from_scopes
 from tests.simulator import relays, sagas
 from tests.simulator.branching import Item, cut
 from tests.simulator.cooperating import COOPERATING, Cooperating
@@ -110,7 +111,13 @@ async def effect(run: str, item: Item, epoch: int, names: list[str]) -> str:
     history.note("begin", run, name=name, epoch=epoch, names=names, may_be_cut=may_be_cut, number=number)
     if "key" in item:
         history.note("keyed", run, name=name, epoch=epoch, key=item["key"], life=item["life"])
-    await pause(item["seconds"])
+    try:
+        await pause(item["seconds"])
+    except asyncio.CancelledError:
+        if "tidies" in item and Thread.current() is None:
+            with shield_from_scopes():
+                await pause(item["tidies"])
+        raise
     history.note("worked", run, name=name, began=began, number=number, epoch=epoch)
     if "is_refused" in item:
         raise PermanentError("it cannot be done")

@@ -216,7 +216,8 @@ class OpenWaits:
         name = waits[0].wait.name
         is_endless = all(waiter.wait.expires_at_ms is None for waiter in waits)
         timers = [*self._steps.sequencer.timers.find_set()] if is_endless else ()
-        warn_if_cut_off(self._run, called_by(name) or name, waiting, timers, library)
+        if self._run.pause is None:  # else the run does not wait for them
+            warn_if_cut_off(self._run, called_by(name) or name, waiting, timers, library)
         own, gathered = self._run.own_task, set[str]()
         tasks = with_creators(self._run.branches, (waiter.task for waiter in waits))
         is_in_cleanup = any(map(cancels_of, tasks))
