@@ -68,12 +68,16 @@ async def pay(name: str, seconds: int) -> str:
     return name
 
 
-async def pay_tidily(name: str, seconds: int) -> str:
+async def pay_tidily(name: str, seconds: int, way: str) -> str:
     try:
         return await pay(name, seconds + 1)
     except asyncio.CancelledError:
         with anyio.CancelScope(shield=True):
             await asyncio.sleep(random.Random(name).choice([0.1, 0.5, 1, 2]))  # sleeps: by virtual time
+        if way == "returns":
+            return name
+        if way == "raises":
+            raise ConnectionError from None
         raise
 
 
@@ -89,8 +93,9 @@ async def play(ctx: Context, plan: Plan, name: str) -> Any:
     match way:
         case "step":
             assert await ctx.step(ctx.unique_name("pay"), pay, name, seconds) == name
-        case "tidy":
-            assert await ctx.step(ctx.unique_name("pay"), pay_tidily, name, seconds) == name
+        case "tidy" | "returns" | "raises":
+            with suppress(StepFailed):
+                assert await ctx.step(ctx.unique_name("pay"), pay_tidily, name, seconds, way) == name
         case "caught":
             with suppress(StepFailed):
                 await ctx.step(ctx.unique_name("pay"), fail)
@@ -175,7 +180,8 @@ PLANS = [
     ["race", 0, STEP, ["race", 0, GIVE, GIVE]],
     ["background", 0, ["first", 0, ["reserve", 0, GIVE], GIVE], ["flush", 0], ["refused", 0]],
     *(
-        ["gather", 0, ["series", 0, [limit, 1, ["tidy", 2]], STEP], ["series", 0, ["step", 1], STEP, *rest]]
+        ["gather", 0, ["series", 0, [limit, 1, work], STEP], ["series", 0, ["step", 1], STEP, *rest]]
+        for work in (["series", 0, [way, 2], ["nap", 0]] for way in ("tidy", "returns", "raises"))
         for limit in (*LIMITS, "group")
         for rest in ([], [["delay", 0]])
     ),

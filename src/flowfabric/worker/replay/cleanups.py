@@ -2,6 +2,7 @@
 
 A later start calls no function, so the cancel would pass at once and overtake those events. One entry says that the
 cleanup has begun, and another one has the turn of its end. Without the second, the cancel waits for all stored events.
+Before a result or failure, the first entry says that the function has caught the cancel. A later start drops it, too.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from flowfabric.contract.payloads import Payload
 from flowfabric.contract.step import NOTE, StepDone
 from flowfabric.deadlines import shield_from_scopes
 from flowfabric.worker.journal import StoredJournal
-from flowfabric.worker.replay.turns import NEW, stored_turn
+from flowfabric.worker.replay.turns import NEW, just_before, stored_turn
 from flowfabric.worker.step_records import names_of_cleanup
 
 if TYPE_CHECKING:
@@ -51,24 +52,40 @@ class Cleanups:
             if stored is not None and not steps.journal.had(ended):
                 await self._wait(stored, is_cancelled=True)
 
+    def note_caught(self, name: str) -> None:
+        """Note that a step's function has returned or failed in spite of a cancel, ahead of its outcome."""
+        steps, kept = self._steps, self._steps.journal.kept
+        if kept is not None and not (
+            name in steps.inner or steps.sequencer.is_single or steps.sequencer.is_ending
+        ):
+            self._begin(name, asyncio.CancelledError())
+            steps.failures.save(kept)
+
     async def replay(self, name: str, kept: StoredJournal) -> None:
         """Let the cancel of a step take as long as before. Returns if it was not slow, or has not come."""
         sequencer, given_up = self._steps.sequencer, self._steps.name_next_cancel(name)
         begun, ended = names_of_cleanup(given_up)
         sequencer.skip(begun)
-        if (end := kept.steps.get(ended)) is not None:
+        end, outcome = kept.steps.get(ended), kept.steps.get(name)
+        if end is not None:
             turn = sequencer.request(ended, stored_turn(end), end.number)
-        elif begun in kept.steps and given_up not in kept.steps and name not in kept.steps:
+        elif begun in kept.steps and outcome is not None:
+            turn = sequencer.request(begun, just_before(stored_turn(outcome)))
+        elif begun in kept.steps and given_up not in kept.steps:
             turn = sequencer.request(begun, NEW)
         else:
             return
         try:
             await self._wait(turn, is_cancelled=False)
         except asyncio.CancelledError as error:
-            if not sequencer.is_ending:
-                self._begin(name, error)
+            if sequencer.is_ending:
+                raise
+            self._begin(name, error)
+            if end is not None or outcome is None:
                 await self.end(name, error)
-            raise
+                raise
+            if given_up in kept.steps:  # a second cancel came while the outcome was stored
+                raise
         finally:
             turn.cancel()
 

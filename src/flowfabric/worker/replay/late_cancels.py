@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import nullcontext
 from typing import Any, Final
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 from flowfabric.contract.step import StepInfo
 from flowfabric.deadlines import shield_from_scopes
@@ -28,40 +28,41 @@ class LateCancels:
 
     def __init__(self, sequencer: Sequencer) -> None:
         self._sequencer: Final = sequencer
-        self._tasks: Final[WeakSet[asyncio.Task[Any]]] = WeakSet()
+        self._tasks: Final[WeakKeyDictionary[asyncio.Task[Any], tuple[object, ...]]] = WeakKeyDictionary()
+        """Each with the message of its cancel, by which a scope of AnyIO knows its own."""
 
     async def wait_for_stored(self, step: StepInfo) -> None:
         """Wait for the turn of a stored result, also through a cancel."""
-        task = None
+        task, message = None, ()
         while True:
             try:
                 with nullcontext() if task is None else shield_from_scopes():
                     await self._sequencer.wait(step.name, stored_turn(step), step.number)
                 break
-            except asyncio.CancelledError:
-                task = asyncio.current_task()
+            except asyncio.CancelledError as error:
+                task, message = asyncio.current_task(), message or error.args[:1]
                 if task is None or self._sequencer.is_ending or is_in_branch():
                     raise
         if task is not None:
-            self._tasks.add(task)
+            self._tasks[task] = message
             task.get_loop().call_later(CANCELS_WITHIN_S, self._cancel_again, task)
 
     def raise_if_cancelled(self) -> None:
         """Raise the cancel of the current task, if one is put off."""
-        if self._tasks and self._take(asyncio.current_task()):
-            raise asyncio.CancelledError
+        if self._tasks and (message := self._take(asyncio.current_task())) is not None:
+            raise asyncio.CancelledError(*message)
 
     def _cancel_again(self, task: asyncio.Task[Any], waited_s: float = 0.0) -> None:
         if task in self._tasks and self._sequencer.has_calls and waited_s < CALLS_WITHIN_S:
             task.get_loop().call_later(
                 CANCELS_WITHIN_S, self._cancel_again, task, waited_s + CANCELS_WITHIN_S
             )
-        elif self._take(task):
+        elif (message := self._take(task)) is not None:
             task.uncancel()
-            task.cancel()
+            task.cancel(*message)
 
-    def _take(self, task: asyncio.Task[Any] | None) -> bool:
-        if task is None or task not in self._tasks:
-            return False
-        self._tasks.discard(task)
-        return task.cancelling() > 0
+    def _take(self, task: asyncio.Task[Any] | None) -> tuple[object, ...] | None:
+        if task is None:
+            return None
+        message = self._tasks.pop(task, None)
+        return message if task.cancelling() else None
