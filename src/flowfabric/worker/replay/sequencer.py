@@ -74,6 +74,7 @@ class Sequencer:
         self._is_sequential: bool = True
         """Only the handler's own task has requested events."""
         self._last_was_own: bool = True
+        self._own_request: str = ""
         self._overtaken: dict[str | TimerId, str] = {}
         self.has_new: bool = False
         """The handler has requested a step, wait or call that no earlier start has stored."""
@@ -136,6 +137,7 @@ class Sequencer:
         """Take a turn at once if it is next, and no other task can still be acting on the previous one."""
         is_own = asyncio.current_task(self._run.loop) is self._run.own_task
         self._is_sequential = self._is_sequential and is_own
+        self._own_request = name if is_own else self._own_request
         if turn is NEW:
             return self._is_loaded and not self._is_replaying
         if not is_own or not self._last_was_own or self._calls or self._next_waiter() is not None:
@@ -511,9 +513,10 @@ class Sequencer:
 
     async def _store_turn(self) -> None:
         """Store the steps that have finished, and release them."""
-        if self._run.has_new_branches:  # else the speed of the store decides how far they get
-            self._let_handler_run()
         stored = await self._write(batch := pop_batch(self._unstored))
+        is_own = any(step and step.name == self._own_request for step, _ in batch)
+        if self._run.has_new_branches and self._run.open_branches > self._steps.running - is_own:
+            self._let_handler_run()  # else the speed of the store decides how far the other branches get
         if self._countdown is not None:
             await self._countdown
         if self.has_calls:
