@@ -40,7 +40,12 @@ def _is_repaired(history: History, note) -> bool:
     epochs = [
         command.fence.lease_epoch for at, _, command in history.requests if at <= note.t and is_own(command)
     ]
+    # An end that was first sent before the loss may have overtaken the lost write, as in a drain.
+    early = [
+        command for at, name, command in history.requests if at <= note.t and name in ENDS and is_own(command)
+    ]
     ends = (call.command for call in history.called(*ENDS) if call.is_ok and call.began > note.t)
+    ends = (end for end in ends if end not in early)
     return any(
         is_own(end) and end.fence.after and end.fence.lease_epoch == max(epochs, default=0) for end in ends
     )

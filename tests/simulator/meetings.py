@@ -82,6 +82,24 @@ def _batches_at_failovers(events: list[Event]) -> list[Event]:
     return [*found, {"act": "set_up", "small": "parts"}] if found else []
 
 
+def _step_beside_a_cleanup() -> list[Item]:
+    """Return branches of which one takes a numbered name while the other one's cancelled step cleans up."""
+    slow = {"do": "step", "name": "slow", "seconds": 3, "tidies": 0.3}
+    works = [
+        {"do": "within", "name": "within", "items": [slow], "timeout": 1},
+        {"do": "step", "name": "quick", "seconds": 1.1},
+    ]
+    numbered = {"do": "step", "seconds": 0, "unique": 1}
+    branches = [
+        {"do": "series", "name": f"series{at}", "items": [work, numbered | {"name": f"step{at}"}]}
+        for at, work in enumerate(works)
+    ]
+    return [
+        {"do": "gather", "name": "gather", "items": branches},
+        {"do": "sleep", "name": "sleep", "seconds": 1},
+    ]
+
+
 def _meetings(events: list[Event]) -> list[Event]:
     """Return runs for rare meetings: with missing results, a budget that changes, a deploy, a retry, a slow thread."""
     run = {"act": "submit", "namespace": "default", "kind": "paid", "t": 0}
@@ -113,6 +131,8 @@ def _meetings(events: list[Event]) -> list[Event]:
             call = {"do": "call", "how": "call", "catch": 0, "unnamed": 1, "kinds": ["simple"], "plans": [[]]}
             items = [failing, *(call | {"name": f"call{number}"} for number in range(3))]
             found.append(run | {"kind": "retried", "plan": [{"do": "hold", "name": "hold", "items": items}]})
+        elif each.get("id") == "r9" and '"tidies"' in json.dumps(each):
+            found.append(run | {"kind": "simple", "plan": _step_beside_a_cleanup()})
         elif each.get("id") == "r6" and '"spend"' in json.dumps(each):
             paying = {"do": "spend", "name": "paying", "tokens": 1, "seconds": 1}
             items = [paying, {"do": "delay", "name": "delay", "seconds": 1}]

@@ -91,7 +91,9 @@ def _is_heard(history: History, process: Any, since: float, until: float) -> boo
     """Whether no fault may have silenced a worker, and no operator has marked it dead."""
     worker = str(process).partition("/")[0]
     marks = (each for each in history.notes["marks_dead"] if each.instance.partition(":")[0] == worker)
-    return not any(each.t < until for each in marks) and not history.had(*UNHEARD, since=since, until=until)
+    if any(each.t < until for each in marks) or history.had(*UNHEARD, since=since, until=until):
+        return False
+    return not history.had("failover", since=since - LEASE_TTL_S, until=until)  # it may have lost the lease
 
 
 def check_limits_count_steps(outcome: Outcome, history: History) -> None:
