@@ -514,9 +514,10 @@ class Sequencer:
     async def _store_turn(self) -> None:
         """Store the steps that have finished, and release them."""
         stored = await self._write(batch := pop_batch(self._unstored))
-        is_own = any(step and step.name == self._own_request for step, _ in batch)
-        if self._run.has_new_branches and self._run.open_branches > self._steps.running - is_own:
-            self._let_handler_run()  # else the speed of the store decides how far the other branches get
+        if self._run.has_new_branches:  # the speed of the store must not decide how far they get
+            is_own = any(step and step.name == self._own_request for step, _ in batch)
+            if self._run.open_branches > self._steps.running - is_own:  # some are in no step yet
+                self._let_handler_run()
         if self._countdown is not None:
             await self._countdown
         if self.has_calls:
