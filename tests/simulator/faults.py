@@ -287,17 +287,18 @@ async def _lose_commits(store: Store, chance: random.Random) -> None:
 AIMED_FAILOVERS = {
     "lose_admission": ("SELECT 1 FROM execution WHERE kind = 'paid' AND public_state = 'active'", 0.02),
     "lose_frames": ("SELECT 1 FROM frame", 0.6),
+    "lose_batch": ("SELECT 1 FROM document JOIN definition USING (seq) WHERE instr(input, 'batched')", 0),
 }
 
 
 async def _lose_after(store: Store, query: str, seconds: float) -> None:
-    """Lose the writes of some seconds, from the moment at which a query finds a row."""
+    """Lose the writes of some seconds, or else one commit, from the moment at which a query finds a row."""
     for _ in range(200):
         await store.wait_for_commits(1)
         if store.connection.execute(query).fetchone():
             with History.current.during("failover"):
                 snapshot = store.snapshot()
-                await pause(seconds)
+                await (pause(seconds) if seconds else store.wait_for_commits(1))
                 return store.fail_over(snapshot)
 
 
@@ -359,9 +360,9 @@ async def cause(cluster: Cluster, event: dict[str, Any]) -> None:
         return await ambush(cluster, random.Random(event["x"]), event["seconds"])
     if name == "stutter":
         return await stutter(cluster, random.Random(event["x"]), event["seconds"] * (not cluster.url))
+    await pause(event["t"])
     if name in AIMED_FAILOVERS:
         return None if cluster.url else await _lose_after(cluster.store, *AIMED_FAILOVERS[name])
-    await pause(event["t"])
     if name == "locked_store":
         return None if cluster.url else await locked_store(cluster, event["seconds"])
     chance = random.Random(event["x"])

@@ -38,6 +38,12 @@ def draw(seed: str, others: list[Event], items: list[str]) -> list[Event]:
         plan.append({"do": "sleep", "name": "nap", "seconds": deploys[0] - at + 15})
         run = {"act": "submit", "id": f"changed{number}", "namespace": "default", "plan": plan}
         events.append(run | {"kind": chance.choice(["retried", "careful"]), "t": at, "priority": 100})
+    if deploys:
+        step = {"do": "step", "name": "step", "seconds": 0}
+        change = {"do": "change", "name": "change", "how": "rename"}
+        change["items"] = [step | {"is_renamed": 1}, step | {"name": "other"}]
+        plan = [change, {"do": "sleep", "name": "nap", "seconds": deploys[0] + 15}]
+        events.append(run | {"id": "renamed", "kind": "retried", "t": 0, "priority": 100, "plan": plan})
     return events
 
 

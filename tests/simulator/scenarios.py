@@ -176,6 +176,7 @@ def _draw(seed: str) -> list[Event]:
         *_brief_retention(seed),
         *_lost_admission(seed),
         *_lost_frames(seed),
+        *_lost_batch(seed),
         *_locked_store(seed),
     ]
 
@@ -203,6 +204,24 @@ def _lost_frames(seed: str) -> list[Event]:
     run = {"act": "submit", "id": "speaker", "namespace": "default", "kind": "simple", "t": 0}
     fault = {"act": "fault", "fault": "lose_frames", "t": 0}
     return [run | {"plan": meetings.SPEECH}, fault] * (random.Random(f"{seed}/frames").random() < 0.04)
+
+
+def _lost_batch(seed: str) -> list[Event]:
+    plans = [[{"do": "step", "name": "batched", "seconds": 0}]] * 12
+    flow = {
+        "act": "submit_workflow",
+        "id": "batched",
+        "namespace": "default",
+        "kind": "simple",
+        "join": "all",
+    }
+    fault = {"act": "fault", "fault": "lose_batch", "t": SECONDS}
+    events = [
+        flow | {"t": SECONDS, "plan": plans[0], "plans": plans},
+        fault,
+        {"act": "set_up", "small": "parts"},
+    ]
+    return events * (random.Random(f"{seed}/batch").random() < 0.04)
 
 
 def _brief_retention(seed: str) -> list[Event]:
