@@ -344,3 +344,20 @@ async def test_a_caller_waits_for_a_call_that_is_rerun(ff, monkeypatch) -> None:
     (called,) = [each async for each in ff.client.list(task="slow_when_rerun")]
     await ff.client.run(called.execution_id).rerun()
     assert (await run.result(), ran["starts"]) == (2, 4)
+
+
+async def test_a_call_is_rerun_in_the_moment_of_its_callers_claim(ff, monkeypatch) -> None:
+    """The former end may be one that a failover has lost, so the caller pauses. Its own wait must not hold that up."""
+    find = calls._find_or_call
+
+    async def rerun_and_find(*arguments):
+        if ran["called"] == 1:
+            (called,) = [each async for each in ff.client.list(task="slow_when_rerun")]
+            await ff.client.run(called.execution_id).rerun()
+        return await find(*arguments)
+
+    monkeypatch.setattr(calls, "_find_or_call", rerun_and_find)
+    run = await ff.submit(reads_again)
+    await ff.advance(seconds=10)
+    assert await ff.client.run(run.id).state() == "suspended"
+    assert await run.result() == 2
