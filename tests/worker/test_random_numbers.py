@@ -32,7 +32,8 @@ LEAVES = (
     "delay",
     "caught",
     "refused",
-    *["tidy"] * 3,
+    *["tidy"] * 2,
+    "renamed",
 )
 LIMITS = ("timeout", "wait_for", "scope")
 BLOCKS = (*["series", "first", "gather"] * 2, "first", "reserve", "background", "group", "race", *LIMITS)
@@ -96,6 +97,9 @@ async def play(ctx: Context, plan: Plan, name: str) -> Any:
         case "tidy" | "returns" | "raises":
             with suppress(StepFailed):
                 assert await ctx.step(ctx.unique_name("pay"), pay_tidily, name, seconds, way) == name
+        case "renamed":  # at each start
+            *formerly, own = (f"{name} v{version}" for version in range(ctx.fencing_token))
+            await ctx.step(own, pay_tidily, name, seconds, "tidy", formerly=formerly)
         case "caught":
             with suppress(StepFailed):
                 await ctx.step(ctx.unique_name("pay"), fail)
@@ -181,7 +185,7 @@ PLANS = [
     ["background", 0, ["first", 0, ["reserve", 0, GIVE], GIVE], ["flush", 0], ["refused", 0]],
     *(
         ["gather", 0, ["series", 0, [limit, 1, work], STEP], ["series", 0, ["step", 1], STEP, *rest]]
-        for work in (["series", 0, [way, 2], ["nap", 0]] for way in ("tidy", "returns", "raises"))
+        for work in (["series", 0, [way, 2], ["nap", 0]] for way in ("tidy", "returns", "raises", "renamed"))
         for limit in (*LIMITS, "group")
         for rest in ([], [["delay", 0]])
     ),

@@ -27,6 +27,8 @@ from flowfabric.worker.step_records import (
     check_is_text,
     is_budget_question,
     may_be_passed_by,
+    name_given_up,
+    names_of_cleanup,
     tried_name,
 )
 from flowfabric.worker.steps import Steps, instantly
@@ -125,12 +127,18 @@ def _name_in(steps: Steps, kept: StoredJournal, name: str, formerly: Sequence[st
         known = kept.steps.get(former)
         is_undone = known is not None and undone is not None and undone.covers(known)
         is_begun = is_stored(steps, kept, former) or short_name(former) in kept.undos_by_name
+        is_begun = is_begun or (_was_cancelled(kept, former) and not _was_cancelled(kept, name))
         if is_begun and not is_undone and former not in steps.names:
             steps.renamed[name] = former
             if chosen is not None:  # its other tries are not requested
                 steps.decided.add(tried_name(former, kept.steps))
             return former
     return name
+
+
+def _was_cancelled(kept: StoredJournal, name: str) -> bool:
+    given_up = name_given_up(name, 1)
+    return any(each in kept.steps for each in (given_up, *names_of_cleanup(given_up)))
 
 
 def unique_name(steps: Steps, name: str) -> str:
