@@ -94,3 +94,28 @@ async def test_every_run_gets_its_turn(ff, seed) -> None:
     (budget,) = await ff.client.budgets.list()
     assert (budget.used, budget.reserved) == ({"tokens": used}, {"tokens": 0})
     assert max(peaks, default=0) <= most
+
+
+@app.task(budget="tokens", estimate={"tokens": 4})
+async def needs_a_rest(ctx: Context) -> int:
+    await ctx.step("pay", ctx.usage.report, tokens=3)
+    await ctx.sleep("nap", 5)
+    return ctx.fencing_token
+
+
+@app.task(budget="tokens")
+async def takes_the_room(ctx: Context) -> None:
+    await ctx.usage.report(tokens=5)
+    async with ctx.reserve(tokens=2):
+        await ctx.step("work", asyncio.sleep, 30)  # sleeps: by virtual time
+
+
+@pytest.mark.parametrize("at_limit", ["wait", "fail", "ask"])
+async def test_a_resumed_run_waits_for_the_rest_of_its_estimate(ff, at_limit: str) -> None:
+    """Its whole estimate will never fit again. It is neither leased in a loop for that, nor left behind the gate."""
+    await ff.client.budgets.set("tokens", {"tokens": 10}, on_hard_limit=at_limit)
+    run = await ff.submit(needs_a_rest)
+    await ff.submit(takes_the_room)
+    await ff.advance(seconds=40)
+    assert await run.state == "completed"
+    assert 2 < await run.result() < 10

@@ -359,5 +359,5 @@ async def test_a_call_is_rerun_in_the_moment_of_its_callers_claim(ff, monkeypatc
     monkeypatch.setattr(calls, "_find_or_call", rerun_and_find)
     run = await ff.submit(reads_again)
     await ff.advance(seconds=10)
-    assert await ff.client.run(run.id).state() == "suspended"
+    assert await run.state == "suspended"
     assert await run.result() == 2

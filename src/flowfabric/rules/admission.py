@@ -91,6 +91,8 @@ class Denial(msgspec.Struct, frozen=True):
     """It is delayed until then, instead of waiting behind a gate."""
     line: str = ""
     """The standing in whose line it waits meanwhile."""
+    estimate: Amounts = {}
+    """The room that it waits for behind a gate. A resumed attempt needs only the rest of its estimate."""
 
 
 # Admitting ----------------------------------------------------------------------------------------------------------
@@ -152,10 +154,10 @@ def admit(book: Book, run: Admit) -> Denial | None:
     if held:
         if known is not None and known.wanted:
             _remember_wanted(book, replace(known, lease_epoch=run.lease_epoch))
-            return Denial(held, _retry_at_ms(book, known, held))
+            return Denial(held, _retry_at_ms(book, known, held), estimate=rest)
         if line and all(each.on_hard_limit == "wait" for each in held):
-            return Denial(held, limit_lines.delay_until_ms(book, line, held[0]), line)
-        return Denial(held)
+            return Denial(held, limit_lines.delay_until_ms(book, line, held[0]), line, rest)
+        return Denial(held, estimate=rest)
     _enter(book, run, found, estimate, rest)
     return None
 

@@ -97,18 +97,18 @@ class Gates:
             full = {(each.concept[0], each.name) for each in denial.held}
             for need in run.needs:
                 if (need.limit[0], need.name) in full:
-                    self._close(need, lease, run)
+                    self._close(need, lease, denial.estimate)
 
     def close_unread(self, lease: Lease, run: Admit) -> None:
         """Close all gates of a run until the book answers again."""
         for need in run.needs:
             is_open = need.gate not in self._closed
-            self._close(need, lease, run).is_unread |= is_open
+            self._close(need, lease, run.estimate).is_unread |= is_open
 
-    def _close(self, need: Need, lease: Lease, run: Admit) -> _Gate:
+    def _close(self, need: Need, lease: Lease, estimate: Amounts) -> _Gate:
         gate = self._closed.setdefault(need.gate, _Gate(need.gate, need.limit))
         self._by_limit.setdefault(need.limit, {})[need.gate] = gate
-        gate.estimate, gate.room = run.estimate, 0
+        gate.estimate, gate.room = estimate, 0
         gate.has_values = need.standing != need.limit
         gate.is_of_task = need.name.startswith("kind:")
         required = lease.policy.routing_requirements
