@@ -516,9 +516,13 @@ def check_warnings(outcome: Outcome, history: History) -> None:
 
 def _is_left_by_gather(history: History, run: str, warning: str) -> bool:
     """Whether a warning is of an inner step that runs on, as `gather` lets it after the failure of another."""
-    left = re.search(r'\("([^"]+)"\) had not ended when the task returned', warning)
-    stores = (each for each in history.requested("step.store") if each.execution_id == run)
-    return bool(left) and any(step.name == name_inside(left[1]) for each in stores for step in each.steps)
+    left = re.search(r'(?:\("([^"]+)"\)|ctx.submit\(\S+) had not ended when the task returned', warning)
+    stores, calls = (
+        [each for each in history.requested(op) if each.execution_id == run]
+        for op in ("step.store", "flow.call")
+    )
+    names = left and {*map(name_inside, [left[1]] if left[1] else [each.name for each in calls])}
+    return bool(names) and any(step.name in names for each in stores for step in each.steps)
 
 
 def check_questions(outcome: Outcome, history: History) -> None:
