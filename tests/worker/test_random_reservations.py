@@ -97,23 +97,24 @@ async def test_every_run_gets_its_turn(ff, seed) -> None:
 
 
 @app.task(budget="tokens", estimate={"tokens": 4})
-async def needs_a_rest(ctx: Context) -> int:
+async def needs_a_rest(ctx: Context, tenant: str = "a") -> int:
     await ctx.step("pay", ctx.usage.report, tokens=3)
     await ctx.sleep("nap", 5)
     return ctx.fencing_token
 
 
 @app.task(budget="tokens")
-async def takes_the_room(ctx: Context) -> None:
+async def takes_the_room(ctx: Context, tenant: str = "a") -> None:
     await ctx.usage.report(tokens=5)
     async with ctx.reserve(tokens=2):
         await ctx.step("work", asyncio.sleep, 30)  # sleeps: by virtual time
 
 
+@pytest.mark.parametrize("per", ["", "tenant"], ids=["at a gate", "in a line"])
 @pytest.mark.parametrize("at_limit", ["wait", "fail", "ask"])
-async def test_a_resumed_run_waits_for_the_rest_of_its_estimate(ff, at_limit: str) -> None:
-    """Its whole estimate will never fit again. It is neither leased in a loop for that, nor left behind the gate."""
-    await ff.client.budgets.set("tokens", {"tokens": 10}, on_hard_limit=at_limit)
+async def test_a_resumed_run_waits_for_the_rest_of_its_estimate(ff, at_limit: str, per: str) -> None:
+    """Its whole estimate will never fit again. It is neither leased in a loop for that, nor left waiting."""
+    await ff.client.budgets.set("tokens", {"tokens": 10}, on_hard_limit=at_limit, per=per)
     run = await ff.submit(needs_a_rest)
     await ff.submit(takes_the_room)
     await ff.advance(seconds=40)

@@ -92,7 +92,7 @@ class Denial(msgspec.Struct, frozen=True):
     line: str = ""
     """The standing in whose line it waits meanwhile."""
     estimate: Amounts = {}
-    """The room that it waits for behind a gate. A resumed attempt needs only the rest of its estimate."""
+    """The room that it waits for. A resumed attempt needs only the rest of its estimate."""
 
 
 # Admitting ----------------------------------------------------------------------------------------------------------
