@@ -31,5 +31,7 @@ def _find_leftovers() -> Iterator[tuple[str, str]]:
             continue
         frames = [each.cr_frame for each in await_chain(task.get_coro())]
         frames = [each for each in frames if not each.f_globals["__name__"].startswith("asyncio.")]
+        if attempt.pause is None and frames and frames[-1].f_code.co_name == "_join":
+            continue  # a race that the task has left behind waits for the task's own cleanup
         if frames and frames[-1].f_globals["__name__"].startswith("flowfabric."):
             yield " > ".join(each.f_code.co_qualname for each in frames), attempt.lease.execution_id

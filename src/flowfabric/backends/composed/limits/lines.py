@@ -62,7 +62,9 @@ class Lines:
             for run, denial in denied:
                 assert denial.again_at_ms is not None, "a run in line is delayed"
                 misses_limit = any(each.reason is HeldBy.MISSING for each in denial.held)
-                waiter = Waiter(run.execution_id, denial.again_at_ms, denial.estimate, run.is_new, misses_limit)
+                waiter = Waiter(
+                    run.execution_id, denial.again_at_ms, denial.estimate, run.is_new, misses_limit
+                )
                 limit_lines.join(book, denial.line, run.line, waiter)
 
         try:
