@@ -82,7 +82,7 @@ async def known_name(steps: Steps, name: str, formerly: Sequence[str] = ()) -> s
         return name
     kept = await steps.journal.read()
     found = _name_in(steps, kept, name, formerly)
-    if found != name and steps.undos is not None:
+    if found != name and steps.undos is not None and steps.undos.has(name):
         await instantly(steps.run, steps.undos.rename(name, tried_name(found, kept.steps)))
     return found
 
