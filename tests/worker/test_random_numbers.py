@@ -7,6 +7,7 @@ and beside cancels that take some.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import random
 from collections import Counter
@@ -181,6 +182,12 @@ PLANS = [
     ["scope", 0, ["first", 0, ["tidy", 2], ["progress", 0]]],
     ["scope", 0, ["wait_for", 1, ["step", 2]]],
     ["scope", 1, ["timeout", 3, ["tidy", 2]]],
+    *(
+        ["series", 0, *parts]
+        for way in ("returns", "raises")
+        for limit in (["timeout", 1], ["scope", 0])
+        for parts in itertools.permutations([[*limit, [way, 0]], ["group", 0, GIVE]])
+    ),
     ["race", 0, STEP, ["race", 0, GIVE, GIVE]],
     ["background", 0, ["first", 0, ["reserve", 0, GIVE], GIVE], ["flush", 0], ["refused", 0]],
     *(

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import nullcontext
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from flowfabric.contract.step import StepInfo
-from flowfabric.deadlines import shield_from_scopes
+from flowfabric.deadlines import cancels_of, shield_from_scopes
 from flowfabric.worker.replay.first import is_in_branch
 from flowfabric.worker.replay.sequencer import Sequencer
 from flowfabric.worker.replay.turns import stored_turn
@@ -23,17 +23,26 @@ CALLS_WITHIN_S: Final = 60.0
 """How long a cancel waits for instant calls. A task may make them until it is cancelled."""
 
 
+class _Cancel(NamedTuple):
+    message: tuple[object, ...]
+    """A scope of AnyIO knows its own by it."""
+    others: int
+    """The task's count of cancels without it. The count falls back to that when a time limit's block ends."""
+
+
 class LateCancels:
     """The tasks of one start of a handler whose cancel is put off."""
 
     def __init__(self, sequencer: Sequencer) -> None:
         self._sequencer: Final = sequencer
-        self._tasks: Final[WeakKeyDictionary[asyncio.Task[Any], tuple[object, ...]]] = WeakKeyDictionary()
-        """Each with the message of its cancel, by which a scope of AnyIO knows its own."""
+        self._tasks: Final[WeakKeyDictionary[asyncio.Task[Any], _Cancel]] = WeakKeyDictionary()
 
     async def wait_for_stored(self, step: StepInfo) -> None:
         """Wait for the turn of a stored result, also through a cancel."""
-        task, message = None, ()
+        if self._tasks:  # a task group that fails of this result may raise a count again
+            for each in [each for each, cancel in self._tasks.items() if each.cancelling() <= cancel.others]:
+                del self._tasks[each]
+        task, message, others = None, (), cancels_of(asyncio.current_task())
         while True:
             try:
                 with nullcontext() if task is None else shield_from_scopes():
@@ -44,7 +53,10 @@ class LateCancels:
                 if task is None or self._sequencer.is_ending or is_in_branch():
                     raise
         if task is not None:
-            self._tasks[task] = message
+            former = self._tasks.get(task)
+            self._tasks[task] = _Cancel(
+                message, former.others if former else min(others, task.cancelling() - 1)
+            )
             task.get_loop().call_later(CANCELS_WITHIN_S, self._cancel_again, task)
 
     def raise_if_cancelled(self) -> None:
@@ -62,7 +74,5 @@ class LateCancels:
             task.cancel(*message)
 
     def _take(self, task: asyncio.Task[Any] | None) -> tuple[object, ...] | None:
-        if task is None:
-            return None
-        message = self._tasks.pop(task, None)
-        return message if task.cancelling() else None
+        cancel = self._tasks.pop(task, None) if task is not None else None
+        return cancel.message if cancel is not None and cancels_of(task) > cancel.others else None
