@@ -60,6 +60,8 @@ def check_logs(outcome: Outcome, history: History) -> None:
     delayed = {command.execution_id for command in pauses}
     # A new step ends the replay, too.
     renamed = {note.run for note in history.notes["changes"] if note.how == "rename"}
+    stores = history.requested("step.store")
+    with_pauses = {each.execution_id for each in stores for step in each.steps if ": pause " in step.name}
     at_failovers = {  # lost lines are not written again
         call.command.execution_id
         for call in history.called("attempt.write_log")
@@ -74,7 +76,8 @@ def check_logs(outcome: Outcome, history: History) -> None:
         if is_own_end and logged[run_id, last] and is_plain and outcome.has_whole_attempts(run_id):
             stored = [line.text for line in run.lines if line.attempt_index == last and line.level == "info"]
             # One branch may get something new before another one has repeated its lines.
-            as_counted = set if history.counts[run_id, "note limits"] and not outcome.is_calm else sorted
+            may_race = history.counts[run_id, "note limits"] and not outcome.is_calm
+            as_counted = set if may_race or run_id in with_pauses else sorted
             if as_counted(stored) != as_counted(logged[run_id, last]):
                 history.violate("the log is not the task's", (stored, logged[run_id, last]), run_id)
 
