@@ -147,3 +147,24 @@ async def test_a_submit_that_was_cut_off_inside_of_a_step_is_no_renaming(ff, mon
     monkeypatch.setattr(ff.backend.flow, "call", answers_never)
     run = await ff.client.submit(gives_up)
     assert (await questions(ff), await log_of(run), paid) == ([], "", ["enough", "mail"])
+
+
+@app.task
+async def outlasts_its_race(ctx: Context) -> None:
+    async def shielded() -> None:
+        (name,) = code["names"]
+        await asyncio.gather(asyncio.shield(ctx.step(name, pay, name)), ctx.step("slow", pay, "slow", 5))
+
+    await ctx.first("race", work=shielded(), enough=ctx.step("enough", pay, "enough", 1))
+    await ctx.sleep("rest", "1m")
+    await ctx.step("mail", pay, "mail", 1)
+
+
+@pytest.mark.parametrize("name", ["pay", "charge"])
+async def test_a_step_that_outlasts_its_lost_race(ff, name: str) -> None:
+    run = await ff.client.submit(outlasts_its_race)
+    await ff.advance(seconds=10)
+    code["names"] = [name]
+    await ff.advance(minutes=2)
+    is_warned = "'charge' is new, and nothing asks any more for 'pay'" in await log_of(run)
+    assert ("charge" in paid, is_warned) == (name == "charge",) * 2

@@ -75,7 +75,8 @@ class Sequencer:
         """Only the handler's own task has requested events."""
         self._last_was_own: bool = True
         self._own_request: str = ""
-        self._overtaken: dict[str | TimerId, str] = {}
+        self.overtaken: dict[str, str] = {}
+        """Stored events that the handler had not requested, each with the later one that it got."""
         self.has_new: bool = False
         """The handler has requested a step, wait or call that no earlier start has stored."""
         self.outrun: list[str] = []
@@ -204,7 +205,7 @@ class Sequencer:
     def overtaken_by(self, name: str) -> str | None:
         """Return the later stored event that a concurrent handler got while it had not requested this one."""
         is_cleanup = cancels_of(asyncio.current_task())  # `ctx.first` may cancel a loser later than before
-        return None if self._is_sequential or is_cleanup else self._overtaken.get(name)
+        return None if self._is_sequential or is_cleanup else self.overtaken.get(name)
 
     @contextmanager
     def hold(self) -> Generator[None]:
@@ -467,7 +468,7 @@ class Sequencer:
                 self.passed_by += self.open_calls
             self._has_arrivals = False
         elif released and released[0].number:
-            self._overtaken |= dict.fromkeys(missing, released[0].name)
+            self.overtaken |= {name: released[0].name for name in missing if isinstance(name, str)}
         self._last_was_own = [each.is_own for each in released] == [True]
         for each in released:
             each.released.set_result(None)
