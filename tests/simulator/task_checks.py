@@ -166,6 +166,12 @@ def check_repeated_steps(outcome: Outcome, history: History) -> None:
     for end in history.notes["end"]:  # a step may end between the deadline of a drain and the release
         if end.is_stopped and 0 < released.get((end.run, end.epoch), 0) - end.t < 0.01:
             released[end.run, end.epoch] = end.t
+    delays = {
+        (each.execution_id, each.fence.lease_epoch)
+        for each in history.requested("execution.delay")
+        if each.fence
+    }
+    stopped_in_pauses = delays & {(end.run, end.epoch) for end in history.notes["end"] if end.is_stopped}
     latest: dict[tuple[str, str], Any] = {}
     for note in history.notes["begin"]:
         step, run = (note.run, note.name), outcome.runs.get(note.run)
@@ -183,6 +189,7 @@ def check_repeated_steps(outcome: Outcome, history: History) -> None:
         is_drained = any(
             (each.lease_epoch, each.reason) == (was.epoch, DRAINING) for each in run.lease_events
         )
+        is_drained = is_drained or (note.run, was.epoch) in stopped_in_pauses
         did_fit = ended_at and ended_at <= released.get((note.run, was.epoch), NEVER)  # a thread works on
         if not is_drained or (did_fit and not was_delayed(ended_at, ended_at + 1, *NETWORK_FAULTS)):
             history.violate("a step runs again without a cause", (was, note), note.run)

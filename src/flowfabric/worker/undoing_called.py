@@ -80,9 +80,7 @@ async def find_calls(
     undone: Mapping[str, UndoRecord],
 ) -> list[Call]:
     """Return a run's calls that its other undoings have left, except the ones that outlive it."""
-    undoers = [each for undoing in others for each in await read_undoers(run.reads, undoing)]
-    undoers.sort(key=lambda each: (each.has_succeeded, each.info.created_at_ms))
-    former = {each.info.tags.get(UNDOES_TAG): each for each in undoers}
+    former = await _read_last_undoers(run, others)
     found: list[Call] = []
     has_succeeded = ended.public_state is PublicState.COMPLETED
     undoings: tuple[ExecutionId, ...] = ()
@@ -113,6 +111,28 @@ async def find_calls(
             is_ordered = any(each.upstream_count for each in parts)
             found.append(Call(member.name, info.created_at_ms, left, is_ordered, tried, undoings))
     return found
+
+
+async def find_removed_calls(
+    run: Attempt, others: Sequence[ExecutionInfo], undone: Mapping[str, UndoRecord]
+) -> list[str]:
+    """Name the calls with a task whose undoing has not succeeded, and that retention has removed since."""
+    own = [await _info(run, run.lease.execution_id)] if run.lease.attempt_index else []
+    found: dict[str, None] = {}
+    for task, undoer in (await _read_last_undoers(run, [*others, *own])).items():
+        if task and not undoer.has_succeeded and not undoer.is_recorded(undone):
+            try:
+                await _info(run, task)
+            except ExecutionNotFound:
+                found[undoer.call] = None
+    return [*found]
+
+
+async def _read_last_undoers(run: Attempt, undoings: Sequence[ExecutionInfo]) -> dict[str | None, Undoer]:
+    """Return the run that has undone each called task, or else the last one that has tried."""
+    undoers = [each for undoing in undoings for each in await read_undoers(run.reads, undoing)]
+    undoers.sort(key=lambda each: (each.has_succeeded, each.info.created_at_ms))
+    return {each.info.tags.get(UNDOES_TAG): each for each in undoers}
 
 
 async def read_former_undoers(run: Attempt) -> list[ExecutionInfo]:
