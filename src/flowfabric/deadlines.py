@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import sys
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable
@@ -65,6 +66,12 @@ def shield_from_scopes() -> AbstractContextManager[object]:
     """Shield a block from the scopes of AnyIO, if the program has imported it. They repeat a cancel at every await."""
     scope = getattr(sys.modules.get("anyio"), "CancelScope", None)
     return nullcontext() if scope is None else scope(shield=True)
+
+
+def is_in_cancelled_scope() -> bool:
+    """Say whether a scope of AnyIO will cancel the current task at its next await."""
+    deadline = getattr(sys.modules.get("anyio"), "current_effective_deadline", None)
+    return deadline is not None and deadline() == -math.inf
 
 
 def drop_error(work: asyncio.Future[Any]) -> None:

@@ -72,7 +72,8 @@ async def pay(name: str, seconds: int) -> str:
 
 async def pay_tidily(name: str, seconds: int, way: str) -> str:
     try:
-        return await pay(name, seconds + 1)
+        with anyio.CancelScope(shield=way == "shielded"):
+            return await pay(name, seconds + 1)
     except asyncio.CancelledError:
         with anyio.CancelScope(shield=True):
             await asyncio.sleep(random.Random(name).choice([0.1, 0.5, 1, 2]))  # sleeps: by virtual time
@@ -95,7 +96,7 @@ async def play(ctx: Context, plan: Plan, name: str) -> Any:
     match way:
         case "step":
             assert await ctx.step(ctx.unique_name("pay"), pay, name, seconds) == name
-        case "tidy" | "returns" | "raises":
+        case "tidy" | "returns" | "raises" | "shielded":
             with suppress(StepFailed):
                 assert await ctx.step(ctx.unique_name("pay"), pay_tidily, name, seconds, way) == name
         case "renamed":  # at each start
@@ -188,11 +189,18 @@ PLANS = [
         for limit in (["timeout", 1], ["scope", 0])
         for parts in itertools.permutations([[*limit, [way, 0]], ["group", 0, GIVE]])
     ),
+    *(["first", 0, ["tidy", 2], ["scope", 0, [way, 0]]] for way in ("raises", "shielded")),
+    ["first", 0, ["nap", 0], ["series", 0, ["scope", 0, ["raises", 0]], STEP]],
+    ["scope", 0, ["timeout", 2, ["shielded", 0]]],
+    *(["scope", 2, ["series", 0, [way, 1], ["step", 1]]] for way in ("raises", "shielded")),
     ["race", 0, STEP, ["race", 0, GIVE, GIVE]],
     ["background", 0, ["first", 0, ["reserve", 0, GIVE], GIVE], ["flush", 0], ["refused", 0]],
     *(
         ["gather", 0, ["series", 0, [limit, 1, work], STEP], ["series", 0, ["step", 1], STEP, *rest]]
-        for work in (["series", 0, [way, 2], ["nap", 0]] for way in ("tidy", "returns", "raises", "renamed"))
+        for work in (
+            ["series", 0, [way, 2], ["nap", 0]]
+            for way in ("tidy", "returns", "raises", "renamed", "shielded")
+        )
         for limit in (*LIMITS, "group")
         for rest in ([], [["delay", 0]])
     ),

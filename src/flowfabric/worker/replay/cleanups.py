@@ -2,13 +2,14 @@
 
 A later start calls no function, so the cancel would pass at once and overtake those events. One entry says that the
 cleanup has begun, and another one has the turn of its end. Without the second, the cancel waits for all stored events.
-Before a result or failure, the first entry says that the function has caught the cancel. A later start drops it, too.
+Before a result or failure, the first entry says that the function has caught the cancel, or was shielded from it. A
+later start drops the cancel, too.
 """
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -52,14 +53,18 @@ class Cleanups:
             if stored is not None and not steps.journal.had(ended):
                 await self._wait(stored, is_cancelled=True)
 
-    def note_caught(self, name: str) -> None:
-        """Note that a step's function has returned or failed in spite of a cancel, ahead of its outcome."""
+    def caught(self, name: str) -> AbstractContextManager[object]:
+        """Note that a step's function has returned or failed in spite of a cancel, and surround the storing of that.
+
+        A scope of AnyIO would cancel the storing again, and the branch would go on ahead of its turn.
+        """
         steps, kept = self._steps, self._steps.journal.kept
         if kept is not None and not (
             name in steps.inner or steps.sequencer.is_single or steps.sequencer.is_ending
         ):
             self._begin(name, asyncio.CancelledError())
             steps.failures.save(kept)
+        return shield_from_scopes()
 
     async def replay(self, name: str, kept: StoredJournal) -> None:
         """Let the cancel of a step take as long as before. Returns if it was not slow, or has not come."""
@@ -76,7 +81,10 @@ class Cleanups:
         else:
             return
         try:
-            await self._wait(turn, is_cancelled=False)
+            with shield_from_scopes() if end is None and outcome is not None else nullcontext():
+                await self._wait(turn, is_cancelled=False)
+                if end is None and outcome is not None and given_up in kept.steps:  # by another cancel
+                    await sequencer.wait_for_earlier(kept.steps[given_up])
         except asyncio.CancelledError as error:
             if sequencer.is_ending:
                 raise

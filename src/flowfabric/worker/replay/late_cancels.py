@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from flowfabric.contract.step import StepInfo
-from flowfabric.deadlines import cancels_of, shield_from_scopes
+from flowfabric.deadlines import cancels_of, is_in_cancelled_scope, shield_from_scopes
 from flowfabric.worker.replay.first import is_in_branch
 from flowfabric.worker.replay.sequencer import Sequencer
 from flowfabric.worker.replay.turns import stored_turn
@@ -45,7 +45,7 @@ class LateCancels:
         task, message, others = None, (), cancels_of(asyncio.current_task())
         while True:
             try:
-                with nullcontext() if task is None else shield_from_scopes():
+                with shield_from_scopes() if task or is_in_cancelled_scope() else nullcontext():
                     await self._sequencer.wait(step.name, stored_turn(step), step.number)
                 break
             except asyncio.CancelledError as error:

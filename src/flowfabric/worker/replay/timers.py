@@ -16,6 +16,7 @@ import msgspec
 
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.step import NOTE, StepDone, StepInfo
+from flowfabric.deadlines import is_in_cancelled_scope
 from flowfabric.worker.held_calls import give_up
 from flowfabric.worker.replay.cancel_scopes import SUFFIX, expire, is_of_scopes
 
@@ -125,6 +126,8 @@ class Timers:
             if timer.is_set and timer.callback.func is expire and timer.task is asyncio.current_task():
                 timer.fire()
                 await asyncio.sleep(0)
+        if is_in_cancelled_scope():  # a step before this one has outlasted its cancel
+            await asyncio.sleep(0)
 
     async def wait_for_passed(self) -> None:
         """Wait until the limits have fired that had passed when they were entered. They often cancel the caller."""
