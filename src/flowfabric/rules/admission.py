@@ -80,6 +80,8 @@ class Release(msgspec.Struct, frozen=True):
     runs_until_ms: int | None = None
     """Its task may go on until then, and keeps its shares unless its worker reports an earlier stop. An admission
     under this lease that is still to come is denied."""
+    was_waiting: bool = False
+    """It has ended without a lease. A task of an earlier one may still run, and keeps its shares."""
 
 
 class Denial(msgspec.Struct, frozen=True):
@@ -395,6 +397,8 @@ def release(book: Book, *runs: Release) -> None:
         if run.runs_until_ms is not None and _keep_for_task(book, run, holder, run.runs_until_ms):
             continue
         if holder is None or (run.lease_epoch is not None and holder.lease_epoch > run.lease_epoch):
+            continue
+        if run.was_waiting and holder.runs_on and holder.check_at_ms > book.now_ms:
             continue
         for key, share in holder.shares.items():
             freed.setdefault(key, []).append(share)

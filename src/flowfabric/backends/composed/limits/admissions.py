@@ -102,6 +102,7 @@ class Admissions:
         *,
         goes_on: bool = False,
         runs_until_ms: int | None = None,
+        was_waiting: bool = False,
     ) -> None:
         """Queue the release of a run whose lease has ended; `Release` describes the options.
 
@@ -116,7 +117,9 @@ class Admissions:
                 )
                 book = book_of(info.namespace)
         if book is not None:
-            self.of_book(book).release(Release(execution_id, lease_epoch, needs, goes_on, runs_until_ms))
+            self.of_book(book).release(
+                Release(execution_id, lease_epoch, needs, goes_on, runs_until_ms, was_waiting)
+            )
 
     def beside(self, work: Coroutine[None, None, None]) -> None:
         """Run something in the background; closing the store waits a while for it."""
