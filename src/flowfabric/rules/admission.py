@@ -80,8 +80,8 @@ class Release(msgspec.Struct, frozen=True):
     runs_until_ms: int | None = None
     """Its task may go on until then, and keeps its shares unless its worker reports an earlier stop. An admission
     under this lease that is still to come is denied."""
-    was_waiting: bool = False
-    """It has ended without a lease. A task of an earlier one may still run, and keeps its shares."""
+    spares_task: bool = False
+    """This end does not show that a task has stopped. One that has outlasted its lease keeps its shares."""
 
 
 class Denial(msgspec.Struct, frozen=True):
@@ -398,7 +398,7 @@ def release(book: Book, *runs: Release) -> None:
             continue
         if holder is None or (run.lease_epoch is not None and holder.lease_epoch > run.lease_epoch):
             continue
-        if run.was_waiting and holder.runs_on and holder.check_at_ms > book.now_ms:
+        if run.spares_task and holder.runs_on and holder.check_at_ms > book.now_ms:
             continue
         for key, share in holder.shares.items():
             freed.setdefault(key, []).append(share)
@@ -471,5 +471,6 @@ def release_lost(
             at_ms = expires_at_ms if expires_at_ms > book.now_ms else later_ms
             book.hold(holder.execution_id, replace(known, check_at_ms=at_ms))
         else:
-            release(book, Release(holder.execution_id, holder.lease_epoch))
+            # Its lease may have been ended from outside since it was read.
+            release(book, Release(holder.execution_id, holder.lease_epoch, spares_task=True))
     book.check_at_ms = min((holder.check_at_ms for holder in book.holders()), default=None)

@@ -102,7 +102,7 @@ class Admissions:
         *,
         goes_on: bool = False,
         runs_until_ms: int | None = None,
-        was_waiting: bool = False,
+        spares_task: bool = False,
     ) -> None:
         """Queue the release of a run whose lease has ended; `Release` describes the options.
 
@@ -118,7 +118,7 @@ class Admissions:
                 book = book_of(info.namespace)
         if book is not None:
             self.of_book(book).release(
-                Release(execution_id, lease_epoch, needs, goes_on, runs_until_ms, was_waiting)
+                Release(execution_id, lease_epoch, needs, goes_on, runs_until_ms, spares_task)
             )
 
     def beside(self, work: Coroutine[None, None, None]) -> None:
