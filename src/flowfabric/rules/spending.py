@@ -205,6 +205,9 @@ def spend_late(
     book: Book, command: BudgetSpend, run: ExecutionSnapshot, needs: Iterable[Need], payload: Payload
 ) -> UsageApplied:
     """Count the usage of a task that may have lost its shares. The ledgers remember the report instead."""
+    holder = book.holder(command.execution_id)
+    if holder is not None and command.report_id in holder.reported:  # a proxy has repeated it in time
+        return UsageApplied(repeated=True)
     passed: tuple[str, ...] = ()
     is_repeated = False
     for need in needs:

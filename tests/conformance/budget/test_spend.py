@@ -173,6 +173,17 @@ async def test_the_next_lease_begins_during_the_call(
 
 
 @pytest.mark.every_store
+async def test_a_late_report_whose_copy_has_come_in_time(world: World) -> None:
+    await world.budget.create(budget_id="b", hard={"tokens": 100})
+    lease = await world.leased(policy=spending(10))
+    report = partial(world.budget.spend, lease, usage={"tokens": 6}, report_id="once")
+    await report()
+    await world.execution.cancel(execution_id=lease.execution_id)
+    assert await report(is_late=True) == UsageApplied(repeated=True)
+    assert (await world.budget.describe(budget_id="b")).used == {"tokens": 6}
+
+
+@pytest.mark.every_store
 @pytest.mark.parametrize("end", ["none", "cancel", "two takeovers"])
 async def test_a_late_report(world: World, end: str) -> None:
     """It counts once in each budget, past the limit too, whatever has become of its lease."""
