@@ -206,10 +206,10 @@ def spend_late(
 ) -> UsageApplied:
     """Count the usage of a task that may have lost its shares. The ledgers remember the report instead."""
     holder = book.holder(command.execution_id)
-    if holder is not None and command.report_id in holder.reported:  # a proxy has repeated it in time
-        return UsageApplied(repeated=True)
+    # A proxy may have repeated it in time. It then gets an empty entry, for copies that outlast the holder.
+    is_repeated = holder is not None and command.report_id in holder.reported
+    usage: Amounts = {} if is_repeated else command.usage
     passed: tuple[str, ...] = ()
-    is_repeated = False
     for need in needs:
         limit = book.limit(need.limit)
         if limit is None or limit.concept != "budget" or not rules.of_budget(limit, command.usage):
@@ -219,7 +219,7 @@ def spend_late(
             is_repeated = True
             continue
         value = value_of(payload, limit.per)[: limits.NAME_LENGTH_MAX] if limit.per else ""
-        entry = Entry(book.now_ms, 0, run.execution_id, run.kind, run.creator, command.usage, remembered)
+        entry = Entry(book.now_ms, 0, run.execution_id, run.kind, run.creator, usage, remembered)
         passed += _count(book, for_value(need, limit, payload).standing, limit, value, entry)
     return UsageApplied(repeated=is_repeated, passed=passed)
 

@@ -179,8 +179,11 @@ async def test_a_late_report_whose_copy_has_come_in_time(world: World) -> None:
     report = partial(world.budget.spend, lease, usage={"tokens": 6}, report_id="once")
     await report()
     await world.execution.cancel(execution_id=lease.execution_id)
-    assert await report(is_late=True) == UsageApplied(repeated=True)
-    assert (await world.budget.describe(budget_id="b")).used == {"tokens": 6}
+    for _ in range(2):
+        assert await report(is_late=True) == UsageApplied(repeated=True)
+        await world.advance(2 * TTL_MS)
+    (spent,) = (await world.budget.list_usage(budget_id="b", by="execution")).spent
+    assert (await world.budget.describe(budget_id="b")).used == spent.used == {"tokens": 6}
 
 
 @pytest.mark.every_store
