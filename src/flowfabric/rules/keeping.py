@@ -44,10 +44,8 @@ def _retention_ms(subject: Subject) -> int:
 def _is_for_undoing(subject: Subject, parent: Subject) -> bool:
     """Say whether it or its caller may have to be undone. The undoing replays the caller, which reads its result."""
     is_needed = is_flow(subject) or (subject.has_succeeded and not subject.relations.outlives)
-    if (
-        is_needed and parent.relations.was_undone and not subject.relations.undoes
-    ):  # a failed undoing may be rerun
-        return True
+    if is_needed and parent.relations.was_undone and not subject.relations.undoes:
+        return True  # a failed undoing may be rerun
     noted = (subject.relations, parent.relations) if is_needed else (subject.relations,)
     return any(each.undo_at_ms is not None or each.undoing > 0 for each in noted)
 

@@ -15,13 +15,15 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.step import NOTE, StepDone
-from flowfabric.deadlines import shield_from_scopes
+from flowfabric.deadlines import cancels_of, is_in_cancelled_scope, shield_from_scopes
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.replay.turns import NEW, just_before, stored_turn
 from flowfabric.worker.step_records import names_of_cleanup
 
 if TYPE_CHECKING:
     from flowfabric.worker.steps import Steps
+
+_AS_USUAL: Final = nullcontext()
 
 
 class Cleanups:
@@ -53,12 +55,15 @@ class Cleanups:
             if stored is not None and not steps.journal.had(ended):
                 await self._wait(stored, is_cancelled=True)
 
-    def caught(self, name: str) -> AbstractContextManager[object]:
-        """Note that a step's function has returned or failed in spite of a cancel, and surround the storing of that.
+    def storing(self, name: str, cancels: int) -> AbstractContextManager[object]:
+        """Surround the storing of a step's outcome. Note first if its function has outlasted a cancel.
 
-        A scope of AnyIO would cancel the storing again, and the branch would go on ahead of its turn.
+        A scope of AnyIO would then cancel the storing, and the branch would go on ahead of its turn.
         """
         steps, kept = self._steps, self._steps.journal.kept
+        is_caught = cancels_of(asyncio.current_task()) > cancels
+        if not is_caught and (steps.sequencer.is_single or not is_in_cancelled_scope()):
+            return _AS_USUAL
         if kept is not None and not (
             name in steps.inner or steps.sequencer.is_single or steps.sequencer.is_ending
         ):
