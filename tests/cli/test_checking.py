@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import closing
@@ -90,6 +91,8 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     (folder / "before.py").write_text(APP)
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(folder)
+        patch.syspath_prepend(folder)
+        sys.modules.pop("before", None)  # a worker of pytest-xdist may set this up twice
         asyncio.run(fill(load_app("before.py"), f"sqlite:///{folder}/shop.db"))
     yield folder
 
