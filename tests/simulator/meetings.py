@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from tests.simulator.cluster import LEASE_TTL_S
-from tests.simulator.drawer import Event
+from tests.simulator.drawer import SECONDS, Event
 from tests.simulator.tasks import BUDGET, RENAMED, Item
 
 STEPS = [{"do": "step", "name": f"step{number}", "seconds": 0.25} for number in range(10)]
@@ -23,7 +23,19 @@ def runs_for(events: list[Event]) -> list[Event]:
         *_line_before_a_wait(events),
         *_queue_at_a_gate(events),
         *_expired_scope(events),
+        *_threads_at_a_cap(events),
     ]
+
+
+def _threads_at_a_cap(events: list[Event]) -> list[Event]:
+    """Return runs that wait for `max_concurrency` while the steps of cancelled ones go on, in a few calm scenarios."""
+    if len(events) % 8 != 2 or any(each["act"] == "fault" for each in events):
+        return []
+    plan = [{"do": "step", "name": "step", "seconds": 5, "blocking": 1}]
+    run = {"act": "submit", "namespace": "default", "kind": "special", "t": SECONDS, "plan": plan}
+    cancel = {"act": "operate", "on": "begin", "nth": 1, "after": 0.5, "ops": [{"op": "cancel", "x": 0}]}
+    names = [f"capped{number}" for number in range(7)]
+    return [*(run | {"id": name} for name in names), *(cancel | {"run": name} for name in names[:2])]
 
 
 def _expired_scope(events: list[Event]) -> list[Event]:
