@@ -50,7 +50,9 @@ async def complain(ctx: Context, cents: list[int]) -> list[str]:
 @app.task
 async def escalate(ctx: Context) -> bool:
     """Ask one person after the other; the first is not waited for."""
-    await ctx.first("in time", answer=ctx.wait_for_signal("clerk", about=0), at_once=ctx.sleep("now", "1ms"))
+    await ctx.first(
+        "in time", answer=ctx.wait_for_signal("clerk", about=0), at_once=ctx.step("now", ctx.progress, 1)
+    )
     await ctx.wait_for_signal("lead", about=1)
     return (await ctx.wait_for_signal("board", about=2)).approved
 
