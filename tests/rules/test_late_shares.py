@@ -78,6 +78,16 @@ def test_a_revoked_lease_is_not_admitted(town: Town, is_admitted: bool, copies: 
     assert run.state == "running"
 
 
+@pytest.mark.parametrize("after_ms", [0, STOPS_WITHIN_MS - 1, STOPS_WITHIN_MS])
+def test_a_check_of_holders_spares_a_task_that_was_revoked_meanwhile(town: Town, after_ms: int) -> None:
+    town.claim(run := Run(1, ["a"]))
+    seen = town.decide(lambda book: book.holder(run.id))
+    revoke(town, run)
+    town.now_ms += after_ms
+    town.decide(partial(admission.release_lost, checked=[seen], leases={}))
+    assert is_full(town) == (after_ms < STOPS_WITHIN_MS)
+
+
 def test_a_revocation_frees_the_slot_of_an_earlier_lease(town: Town) -> None:
     """That lease's release was lost, and the revoked one was never admitted."""
     town.claim(run := Run(1, ["a"]))

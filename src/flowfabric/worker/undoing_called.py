@@ -77,10 +77,11 @@ async def find_calls(
     ended: ExecutionSnapshot,
     members: Sequence[MemberInfo],
     others: Sequence[ExecutionInfo],
+    undoers: Sequence[Undoer],
     undone: Mapping[str, UndoRecord],
 ) -> list[Call]:
-    """Return a run's calls that its other undoings have left, except the ones that outlive it."""
-    former = await _read_last_undoers(run, others)
+    """Return a run's calls that the `undoers` of its other undoings have left, except the ones that outlive it."""
+    former = _last_for_each_task(undoers)
     found: list[Call] = []
     has_succeeded = ended.public_state is PublicState.COMPLETED
     undoings: tuple[ExecutionId, ...] = ()
@@ -114,12 +115,13 @@ async def find_calls(
 
 
 async def find_removed_calls(
-    run: Attempt, others: Sequence[ExecutionInfo], undone: Mapping[str, UndoRecord]
+    run: Attempt, undoers: Sequence[Undoer], undone: Mapping[str, UndoRecord]
 ) -> list[str]:
     """Name the calls with a task whose undoing has not succeeded, and that retention has removed since."""
-    own = [await _info(run, run.lease.execution_id)] if run.lease.attempt_index else []
+    if run.lease.attempt_index:
+        undoers = [*undoers, *await read_undoers(run.reads, await _info(run, run.lease.execution_id))]
     found: dict[str, None] = {}
-    for task, undoer in (await _read_last_undoers(run, [*others, *own])).items():
+    for task, undoer in _last_for_each_task(undoers).items():
         if task and not undoer.has_succeeded and not undoer.is_recorded(undone):
             try:
                 await _info(run, task)
@@ -128,11 +130,10 @@ async def find_removed_calls(
     return [*found]
 
 
-async def _read_last_undoers(run: Attempt, undoings: Sequence[ExecutionInfo]) -> dict[str | None, Undoer]:
+def _last_for_each_task(undoers: Sequence[Undoer]) -> dict[str | None, Undoer]:
     """Return the run that has undone each called task, or else the last one that has tried."""
-    undoers = [each for undoing in undoings for each in await read_undoers(run.reads, undoing)]
-    undoers.sort(key=lambda each: (each.has_succeeded, each.info.created_at_ms))
-    return {each.info.tags.get(UNDOES_TAG): each for each in undoers}
+    ordered = sorted(undoers, key=lambda each: (each.has_succeeded, each.info.created_at_ms))
+    return {each.info.tags.get(UNDOES_TAG): each for each in ordered}
 
 
 async def read_former_undoers(run: Attempt) -> list[ExecutionInfo]:
