@@ -20,7 +20,7 @@ code = {}
 @pytest.fixture
 def flowfabric_app() -> App:
     paid.clear()
-    code.update(names=["pay"], waits=True)
+    code.update(names=["pay"], waits=True, back_ms=0)
     return app
 
 
@@ -51,6 +51,7 @@ async def beside(ctx: Context) -> None:
         ctx.step("verify", verify, ctx.attempt), ctx.step(name, pay, name, 2), return_exceptions=True
     )
     if failure:
+        ctx._run.held.store_offset_ms -= code["back_ms"]
         await ctx.step("apologize", len, "")
         raise failure
 
@@ -76,6 +77,14 @@ async def test_a_step_that_has_ended_after_another_failed(ff, how: str, name: st
         assert "charge" in asked and paid == ["pay"]
     else:
         assert "nothing asks any more for 'pay'" in log and "'charge'" in log
+
+
+@pytest.mark.parametrize("how", BESIDE)
+async def test_a_clock_that_is_set_back_after_a_failure_shows_no_renaming(ff, how: str) -> None:
+    """By its start, the apology then looks like a step that was under way at the failure."""
+    code["back_ms"] = 60_000
+    run = await ff.client.submit(BESIDE[how])
+    assert (await questions(ff), await log_of(run), paid) == ([], "", ["pay"])
 
 
 @app.task(on_changed_steps="ask", retries=1, backoff="1m")

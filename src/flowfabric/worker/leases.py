@@ -105,6 +105,8 @@ class HeldLease:
         self.store_offset_ms: float = lease.granted_at_ms - self.now() * 1_000
         """Add to the monotonic clock, in milliseconds, to get the store's clock."""
         self._latest_ms: int = 0
+        self.was_set_back: bool = False
+        """The estimate of the store's clock has gone back, so its readings show no order."""
         self.failures: int = 0
         self.renewing: bool = False
         self.lost_reason: str | None = None
@@ -150,6 +152,7 @@ class HeldLease:
         """Estimate the store's clock. It does not go back after a slow renewal: steps are ordered by their starts."""
         now_ms = int(self.now() * 1_000 + self.store_offset_ms)
         if not 0 < self._latest_ms - now_ms <= CLOCK_WAITS_MAX_MS:
+            self.was_set_back |= now_ms < self._latest_ms
             self._latest_ms = now_ms
         return self._latest_ms
 
