@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import gc
+import importlib
 import itertools
 import os
 import sys
@@ -66,6 +67,7 @@ def main() -> int:
         raise SystemExit(f"{options.plant} cannot be planted: {problem}")
     for operation in OPERATIONS.values():  # else each simulation would write the checks of commands anew
         _checks_of(operation.command)
+    importlib.import_module("anyio._backends._asyncio")  # or import it anew
     gc.disable()  # a dead process must not clean up
     if options.planted is not None:
         return find_planted(options.planted or list(planting.FAULTS))

@@ -35,7 +35,7 @@ class Embedded:
 
     async def _call(self, operation: Any, command: Any) -> Any:
         history, began, process = History.current, now(), PROCESS.get()
-        history.requests.append((began, operation.name, command))
+        history.request(began, operation.name, command)
         claim = WaitingClaim(command, process)
         if operation.name == "lease.claim":
             self._claims[claim] = None

@@ -65,6 +65,8 @@ class History(logging.Handler):
         self.calls: list[Call] = []
         self.requests: list[tuple[float, str, Any]] = []
         """Calls as they arrived: a server that dies may have carried out some that are not in `calls`."""
+        self._places: dict[str, list[int]] = defaultdict(list)
+        """In `requests`, for each operation."""
         self.sent_at: dict[int, float] = {}
         """When each command of `requests` was sent to its server, by its `id`."""
         self.notes: dict[str, list[Any]] = defaultdict(list)
@@ -96,11 +98,15 @@ class History(logging.Handler):
     def violate(self, check: str, details: object = "", run: str = "") -> None:
         self.violations.append({"check": check, "run": run, "details": str(details)[-3_000:]})
 
+    def request(self, at: float, name: str, command: Any) -> None:
+        self._places[name].append(len(self.requests))
+        self.requests.append((at, name, command))
+
     def called(self, *names: str) -> Iterator[Call]:
         return (call for call in self.calls if call.name in names)
 
     def requested(self, *names: str) -> list[Any]:
-        return [command for _, name, command in self.requests if name in names]
+        return [self.requests[at][2] for at in sorted(at for name in names for at in self._places[name])]
 
     def submitted_by_tasks(self, outcome: Any) -> set[str]:
         """Also the runs of submits without an answer, such as the losers of `ctx.first`."""

@@ -136,7 +136,7 @@ class Exchange:
 
     async def _serve(self, application: Any) -> None:
         history, began, name = History.current, now(), self.operation.name
-        history.requests.append((began, name, self.command))
+        history.request(began, name, self.command)
         history.sent_at.setdefault(id(self.command), self.sent_at)
         history.reach(name)
         try:
