@@ -154,6 +154,7 @@ OWN_FAILURES = ("it cannot be done", "not yet")
 
 def check_histories(outcome: Outcome, history: History) -> None:
     """`flowfabric check` has no finding for the code that has run a task so far."""
+    has_reruns = history.requested("execution.replay", "execution.change_many") or history.had("failover")
     for note in history.notes["saved"]:
         starts = [each for each in history.notes["start"] if each.run == note.run and each.t <= note.t]
         versions = {each.version for each in starts}
@@ -170,6 +171,8 @@ def check_histories(outcome: Outcome, history: History) -> None:
             continue  # the play ends with the task, before a branch that was left behind registers
         if history.counts[note.run, "note fails"] and "asks no more for" in verdict.message:
             continue  # a branch failed outside of steps, and the others cleaned up in steps
+        if verdict.outcome == "unknown" and "runs again" in verdict.message and has_reruns:
+            continue
         if verdict.outcome != "goes_on" and not any(each in verdict.message for each in OWN_FAILURES):
             history.violate("check has a finding for the same code", (verdict, note.t), note.run)
 

@@ -11,6 +11,7 @@ import pytest
 
 from flowfabric import App, Context
 from flowfabric.client.facade import Client
+from flowfabric.contract.execution import ExecutionList
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.suspension import SuspensionList
 from flowfabric.worker import Worker, calls
@@ -178,3 +179,28 @@ async def test_a_rerun_warns_if_retention_has_removed_its_run(ff, caplog) -> Non
     assert await run.result() == ["page 2", "index 2"]
     before, after = caplog.messages
     assert "retention has removed its run" in before and "gets another result" in after
+
+
+@app.task
+async def proof(ctx: Context, page: int) -> str:
+    if ctx.attempt:
+        await ctx.wait_for_signal("corrected")
+    return "proof"
+
+
+@app.task(retries=1, backoff="1h")
+async def publish(ctx: Context, is_mapped: bool) -> None:
+    await (ctx.map(proof, [1]) if is_mapped else ctx.call(proof, 1))
+    await ctx.step("index", render, "index")
+    raise ConnectionError
+
+
+@pytest.mark.parametrize("is_mapped", [False, True])
+async def test_a_check_cannot_look_past_a_call_that_is_being_rerun(ff, is_mapped: bool) -> None:
+    run = await ff.client.submit(publish, is_mapped=is_mapped)
+    await ff.advance(seconds=10)
+    (called,) = (await ff.backend.execution.list(ExecutionList(kind="proof"))).executions
+    await ff.client.run(called.execution_id).rerun()
+    await ff.advance(seconds=10)
+    verdict = await asyncio.to_thread(play, await read_history(ff.backend, run.id, 0), publish)
+    assert verdict.outcome == "unknown" and "runs again" in verdict.message
