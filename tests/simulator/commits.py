@@ -48,7 +48,7 @@ def watching(name: str, command: Any) -> Iterator[None]:
 
 
 def _has_only_settled(name: str, command: Any, record: Any) -> bool:
-    """Whether a cancel or a copy of the request has ended the run. This one may settle it, and find it removed."""
-    if name == "execution.complete" and record.state.terminal_outcome.value == "cancelled":
+    """Whether a cancel, a deadline or a copy of the request has ended the run. This one may settle and remove it."""
+    if name == "execution.complete" and record.state.terminal_outcome.value in ("cancelled", "expired"):
         return True
     return any(call.is_ok and call.command is command for call in History.current.called(name))
