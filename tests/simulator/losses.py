@@ -37,15 +37,13 @@ def _is_repaired(history: History, note) -> bool:
     def is_own(command) -> bool:
         return getattr(command, "fence", None) and command.execution_id.replace("-", "").endswith(note.run)
 
-    epochs = [
-        command.fence.lease_epoch for at, _, command in history.requests if at <= note.t and is_own(command)
-    ]
+    fences = [command.fence for at, _, command in history.requests if at <= note.t and is_own(command)]
+    epoch = max((each.lease_epoch for each in fences), default=0)
+    holders = {each.lease_id for each in fences if each.lease_epoch == epoch}  # a lost epoch is given again
     # An end that was first sent before the loss may have overtaken the lost write, as in a drain.
     early = [
         command for at, name, command in history.requests if at <= note.t and name in ENDS and is_own(command)
     ]
     ends = (call.command for call in history.called(*ENDS) if call.is_ok and call.began > note.t)
     ends = (end for end in ends if end not in early)
-    return any(
-        is_own(end) and end.fence.after and end.fence.lease_epoch == max(epochs, default=0) for end in ends
-    )
+    return any(is_own(end) and end.fence.after and end.fence.lease_id in holders for end in ends)
