@@ -464,7 +464,7 @@ def _at_scale(seed: str, kinds: list[str], items: list[str], operations: list[st
 def _stepwise(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
     """Return a workflow that is built member by member. Some are kept so briefly that a rerun outlasts that."""
     chance = random.Random(f"{seed}/stepwise")
-    if chance.random() < 0.5:
+    if chance.random() < 0.5 or _brief_retention(seed):  # members have no keys
         return []
     drawer = Drawer(chance, kinds, items)
     plans = [drawer.plan(2, f"m{member}.") for member in range(4)]
