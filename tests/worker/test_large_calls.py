@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from contextlib import suppress
 from functools import partial
 
 import msgspec
 import pytest
 
-from flowfabric import App, Context
+from flowfabric import App, Context, PermanentError, StepFailed
 from flowfabric.client.facade import Client
 from flowfabric.contract.execution import ExecutionList
 from flowfabric.contract.states import PublicState
@@ -21,6 +22,7 @@ from tests.worker.rig import Rig, until
 from tests.worker.test_changed_steps import log_of
 
 done: Counter[str] = Counter()
+withdrawn: list[tuple[int, int]] = []
 
 
 @pytest.fixture(autouse=True)
@@ -28,6 +30,7 @@ def no_room(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FF_WAITPOINT_HMAC_SECRET", "s" * 32)
     monkeypatch.setattr(calls, "KEPT_BYTES_MAX", 0)
     done.clear()
+    withdrawn.clear()
 
 
 async def render(label: str) -> str:
@@ -204,3 +207,82 @@ async def test_a_check_cannot_look_past_a_call_that_is_being_rerun(ff, is_mapped
     await ff.advance(seconds=10)
     verdict = await asyncio.to_thread(play, await read_history(ff.backend, run.id, 0), publish)
     assert verdict.outcome == "unknown" and "runs again" in verdict.message
+
+
+@app.task
+async def scan(ctx: Context, page: int, takes_s: int, then: str) -> int:
+    await ctx.sleep("scanning", 100 if ctx.attempt else takes_s)
+    if ctx.attempt and then == "fails":
+        raise PermanentError("torn")
+    return page
+
+
+async def rerun_scans(ff, pages: list[int]) -> None:
+    scans = (await ff.backend.execution.list(ExecutionList(kind="scan"))).executions
+    for called in (ff.client.run(each.execution_id) for each in scans):
+        if await called.result() in pages:
+            await called.rerun()
+
+
+@app.task
+async def caption(page: int) -> int:
+    done[f"caption {page}"] += 1
+    return page
+
+
+@app.task
+async def album(ctx: Context, gap_s: int, then: str) -> list[int]:
+    async def branch(page: int) -> int:
+        with suppress(StepFailed):
+            await ctx.call(scan, page, 1 + page * gap_s, then)
+        text = await ctx.call(caption, page)
+        await ctx.sleep(f"dry {page}", 20)
+        return await ctx.step(f"print {page}", int, text)
+
+    done["starts"] += 1
+    return await asyncio.gather(*map(branch, range(3)))
+
+
+@pytest.mark.parametrize("then", ["succeeds", "fails"])
+@pytest.mark.parametrize("gap_s", [0, 1])
+@pytest.mark.parametrize("pages", [[0], [1], [0, 1]])
+async def test_no_branch_overtakes_a_call_that_is_being_rerun(ff, pages, gap_s: int, then: str) -> None:
+    """Else the branches swap the numbers of their next calls, and get each other's results."""
+    run = await ff.client.submit(album, gap_s=gap_s, then=then)
+    await ff.advance(seconds=10)
+    await rerun_scans(ff, pages)
+    done["starts"] = 0
+    await ff.advance(seconds=200)
+    assert await run.result(timeout=0) == [0, 1, 2]
+    assert [done[f"caption {page}"] for page in range(3)] == [1, 1, 1]
+    assert done["starts"] <= 4  # it does not poll
+
+
+@app.task
+async def exhibit(ctx: Context, gap_s: int, naming: str) -> None:
+    async def branch(page: int) -> None:
+        await ctx.call(scan, page, 1 + page * gap_s, "succeeds")
+        if naming == "call":
+            name, frame = "caption", await ctx.call(caption, page)
+        else:
+            name = ctx.unique_name("frame") if naming == "numbered" else f"frame {page}"
+            frame = await ctx.step(name, int, page)
+        await ctx.undo(name, lambda: withdrawn.append((page, frame)))
+
+    await asyncio.gather(*map(branch, range(3)), return_exceptions=gap_s == 2)
+    await ctx.wait_for_signal("opening")
+
+
+@pytest.mark.parametrize("naming", ["numbered", "call", "own"])
+@pytest.mark.parametrize("gap_s", [0, 1, 2])
+@pytest.mark.parametrize("page", [0, 1])
+async def test_an_undoing_takes_no_number_past_a_lost_result(ff, page: int, gap_s: int, naming: str) -> None:
+    """Else the other branches undo each other's steps."""
+    run = await ff.client.submit(exhibit, gap_s=gap_s, naming=naming)
+    await ff.advance(seconds=10)
+    await rerun_scans(ff, [page])
+    await run.cancel()
+    await ff.advance(seconds=200)
+    assert (await run.describe()).undoing.public_state is PublicState.FAILED
+    assert all(page == frame for page, frame in withdrawn)
+    assert len(withdrawn) == 2 if naming == "own" else len(withdrawn) >= page * bool(gap_s)

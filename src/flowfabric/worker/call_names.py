@@ -74,6 +74,8 @@ class CallNames:
         self.warnings: set[str] = set()
         self.has_any: bool = False
         """Whether the handler has called or submitted a task."""
+        self.has_gap: bool = False
+        """In the replay of an ended run, a call has lost its result. Other branches would take its branch's numbers."""
         self.result_bytes: int = 0
         """Of the results that were stored in this start."""
         self.large_bytes: int = 0
@@ -85,6 +87,8 @@ class CallNames:
 
     def next_free(self, name: str, besides: Container[str] = ()) -> str:
         """Return a name, with a number from its second use on."""
+        if self.has_gap:
+            raise asyncio.CancelledError("a call before this has lost its result")
         number = self._lowest.get(name, 1)
         while with_number(name, number) in self._taken:
             number += 1
