@@ -48,6 +48,7 @@ from tests.simulator import (
     store_checks,
     successes,
     task_checks,
+    warning_checks,
 )
 from tests.simulator.clients import Clients
 from tests.simulator.cluster import Cluster
@@ -279,6 +280,7 @@ class Simulation:
             run_checks,
             attempt_checks,
             task_checks,
+            warning_checks,
             limit_checks,
             overruns,
             renamings,

@@ -12,8 +12,7 @@ from flowfabric import PermanentError, StepFailed
 from flowfabric.contract.conditions import keys_of
 from flowfabric.contract.errors import Refused
 from flowfabric.contract.lease import NO_KIND
-from flowfabric.contract.relations import UNDOES_TAG
-from flowfabric.contract.step import name_inside
+from flowfabric.contract.relations import UNDOES_TAG, called_by
 from flowfabric.contract.transient import TRANSIENT
 from flowfabric.contract.versions import version_of
 from flowfabric.payloads.settings import KEYS
@@ -289,7 +288,7 @@ def check_numbered_steps(outcome: Outcome, history: History) -> None:
         is_warned = (outcome.was_rerun(note.run) or history.counts[note.run, "note holds"]) and any(
             note.run in line and "got its number" in line for line in history.warnings
         )
-        if outcome.knows_its_steps(note.run) and not is_warned and not _has_changed(history, note.run):
+        if outcome.knows_its_steps(note.run) and not is_warned and not has_changed(history, note.run):
             history.violate("a step gets the result of another", note, note.run)
 
 
@@ -350,9 +349,12 @@ def check_timeouts(outcome: Outcome, history: History) -> None:
 
 
 def check_suspensions(outcome: Outcome, history: History) -> None:
-    """A suspended task waits for each of its open waits, unless a question has stopped it."""
+    """A suspended task waits for each of its open waits, unless a question or the rerun of a call has stopped it."""
+    callers = find_callers_of_reruns(outcome, history)
     for note in history.notes["suspends"]:
         keys = keys_of(note.condition)
+        if note.run in callers and len(keys) == 1 and all(map(called_by, keys)):
+            continue
         if note.name not in keys and not any(key.startswith("budget") or QUESTION in key for key in keys):
             history.violate("a suspension leaves out a wait", note, note.run)
 
@@ -470,77 +472,13 @@ def _may_not_undo(result: Any, outcome: Outcome, history: History) -> bool:
     return is_unsure or history.had("deploy", "canary") or any(run.state == "cancelled" for run in undoings)
 
 
-def check_warnings(outcome: Outcome, history: History) -> None:
-    """Correct code is not warned of. Events of the worker's own have names, and warnings about code are sentences."""
-    with_new_values = {  # by a rerun from one of their steps, or of a task below them
-        run.info.execution_id
-        for each in history.requested("execution.replay")
-        for run in [*outcome.lineage(each.execution_id)][0 if each.from_step else 1 :]
-    }
-    callers_of_reruns = {  # also of runs that retention has removed
-        call.command.execution_id
-        for call in history.called("flow.call")
-        if call.is_ok and outcome.was_rerun(call.reply.child_id)
-    }
-    for line in history.warnings:
-        found = re.search(r"event=['\"]([^=]* [^=]* [^=]* .*) execution_id='([^']+)'", line)
-        if not found or not outcome.knows_its_steps(found[2]) or _has_changed(history, found[2]):
-            continue
-        if len({note.version for note in history.notes["saga"] if note.run == found[2]}) > 1:
-            continue
-        if "is undone with its stored arguments" in found[1] and (
-            found[2] not in outcome.runs
-            or outcome.runs[found[2]].info.tags[UNDOES_TAG] in with_new_values
-            or history.counts[outcome.runs[found[2]].info.tags[UNDOES_TAG], "note drifts"]
-        ):
-            continue
-        if re.search(
-            "was undone(,| and is)|the rerun does not come to its|undone work", found[1]
-        ) and outcome.was_rerun(found[2]):
-            continue
-        if (
-            "has run again since this task got" in found[1]
-            and found[2] in with_new_values | callers_of_reruns
-        ):
-            continue
-        if (source := re.match(r"its input has a new result of (\S+),", found[1])) and outcome.was_rerun(
-            source[1]
-        ):
-            continue
-        is_idle = "at asyncio.sleep (loop.py" in found[1] and history.counts[found[2], "note idles"]
-        is_limited = "the time limit in line" in found[1] and history.counts[found[2], "note limits"]
-        is_left = "had not ended when" in found[1] and history.counts[found[2], "note leaves_behind"]
-        is_racy = " came before " in found[1] and history.counts[found[2], "note has_threads"]
-        may_detour = any(
-            history.counts[found[2], f"note {each}"] for each in ("holds", "limits", "drops_a_failure")
-        )
-        is_racy = is_racy or ("got its number after" in found[1] and may_detour)
-        if not (is_idle or is_limited or is_left or is_racy) and not _is_left_by_gather(
-            history, found[2], found[1]
-        ):
-            history.violate("correct code is warned of", found[1], found[2])
+def find_callers_of_reruns(outcome: Outcome, history: History) -> set[str]:
+    """Return the runs with a call that was rerun, also if retention has removed it."""
+    calls = (call for call in history.called("flow.call") if call.is_ok)
+    return {call.command.execution_id for call in calls if outcome.was_rerun(call.reply.child_id)}
 
 
-def _is_left_by_gather(history: History, run: str, warning: str) -> bool:
-    """Whether a warning is of an inner step that runs on, as `gather` lets it after the failure of another."""
-    left = re.search(r'(?:\("([^"]+)"\)|ctx.submit\(\S+) had not ended when the task returned', warning)
-    stores, calls = (
-        [each for each in history.requested(op) if each.execution_id == run]
-        for op in ("step.store", "flow.call")
-    )
-    names = left and {*map(name_inside, [left[1]] if left[1] else [each.name for each in calls])}
-    return bool(names) and any(step.name in names for each in stores for step in each.steps)
-
-
-def check_questions(outcome: Outcome, history: History) -> None:
-    """No person has to decide about steps of code that has not changed."""
-    for command in history.requested("suspension.create_waitpoint"):
-        run = command.execution_id
-        if command.key.endswith(QUESTION) and outcome.knows_its_steps(run) and not _has_changed(history, run):
-            history.violate("correct code stops for a question", command, run)
-
-
-def _has_changed(history: History, run: str) -> bool:
+def has_changed(history: History, run: str) -> bool:
     """Whether a run's code took another way: by a new version, or an error of a branch outside of steps."""
     return _has_new_code(history, run) or history.counts[run, "note fails"] > 0
 

@@ -218,7 +218,9 @@ async def scan(ctx: Context, page: int, takes_s: int, then: str) -> int:
 
 
 async def rerun_scans(ff, pages: list[int]) -> None:
-    scans = (await ff.backend.execution.list(ExecutionList(kind="scan"))).executions
+    scans = (
+        await ff.backend.execution.list(ExecutionList(kind="scan", state=PublicState.COMPLETED))
+    ).executions
     for called in (ff.client.run(each.execution_id) for each in scans):
         if await called.result() in pages:
             await called.rerun()
@@ -256,6 +258,25 @@ async def test_no_branch_overtakes_a_call_that_is_being_rerun(ff, pages, gap_s: 
     assert await run.result(timeout=0) == [0, 1, 2]
     assert [done[f"caption {page}"] for page in range(3)] == [1, 1, 1]
     assert done["starts"] <= 4  # it does not poll
+
+
+@app.task
+async def folder(ctx: Context) -> list[int]:
+    async def branch(page: int, takes_s: int) -> int:
+        await ctx.call(scan.using(name=f"scan {page}"), page, takes_s, "succeeds")
+        await ctx.step(f"file {page}", int, page)
+        return await ctx.call(scan, page + 10, 20 + 10 * page, "succeeds")
+
+    return await asyncio.gather(branch(0, 1), branch(1, 2), branch(2, 15))
+
+
+@pytest.mark.parametrize("page", [0, 1])
+async def test_calls_that_end_beside_a_rerun_are_no_sign_of_a_change(ff, page: int, caplog) -> None:
+    run = await ff.client.submit(folder)
+    await ff.advance(seconds=10)
+    await rerun_scans(ff, [page])
+    await ff.advance(seconds=200)
+    assert await run.result(timeout=0) == [10, 11, 12] and not caplog.messages
 
 
 @app.task

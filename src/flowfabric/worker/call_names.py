@@ -74,6 +74,8 @@ class CallNames:
         self.warnings: set[str] = set()
         self.has_any: bool = False
         """Whether the handler has called or submitted a task."""
+        self.awaits_rerun: bool = False
+        """A call that had its turn runs again. This start gets no further event, and ends with a pause."""
         self.has_gap: bool = False
         """In the replay of an ended run, a call has lost its result. Other branches would take its branch's numbers."""
         self.result_bytes: int = 0

@@ -35,7 +35,7 @@ def warn(run: Attempt, error: BaseException | None) -> None:
     """Warn in the run's log if this start of the handler has departed from the journal. It has ended with `error`."""
     steps: Steps | None = run.steps
     kept = steps.journal.kept if steps is not None else None
-    if steps is None or kept is None or run.is_past:
+    if steps is None or kept is None or run.is_past or steps.calls.awaits_rerun:
         return
     if steps.reuse is not None and not isinstance(error, Exception):
         TaskLog(run).warning(f"the task went on after this error, and the step did not run: {steps.reuse}")
