@@ -368,7 +368,7 @@ def _sagas(outcome: Any, history: History) -> Iterator[tuple[Any, set[str]]]:
             each.state.value == "ended_success"
             for run in below.values()
             # A rerun may be cancelled before its first attempt.
-            for each in (run.attempts if run is top and run.state != "completed" else run.attempts[:-1])
+            for each in (run.attempts if run.state != "completed" else run.attempts[:-1])
         )
         versions = [each.version for each in history.notes["saga"] if each.run in below]
         if not is_cut and not is_repeated and versions == sorted(versions):
