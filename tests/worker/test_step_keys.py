@@ -137,7 +137,8 @@ async def test_a_store_that_lost_the_key_finds_the_same() -> None:
     assert paid[0] == paid[1]
 
 
-async def test_a_renamed_step_keeps_its_key_until_it_is_undone(rig: Rig) -> None:
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+async def test_a_renamed_step_keeps_its_key_until_it_is_undone(rig: Rig, is_rolled_back: bool) -> None:
     old, new = App("old"), App("new")
 
     @old.task(name="renamed")
@@ -158,6 +159,7 @@ async def test_a_renamed_step_keeps_its_key_until_it_is_undone(rig: Rig) -> None
         handle = Client(rig.stores).run(run)
         await handle.rerun()
         await rig.undoer(run, PublicState.COMPLETED)
+    async with Worker(rig.stores, old if is_rolled_back else new):
         await handle.rerun()
         await handle.result(timeout="20s")
     assert paid[0] == paid[1] == refunded[0] != paid[2]

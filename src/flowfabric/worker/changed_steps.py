@@ -17,7 +17,7 @@ import msgspec
 from flowfabric.contract import limits
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.relations import UNDOES_TAG, called_by, end_key
-from flowfabric.contract.step import StepInfo, name_came, name_inside, short_name
+from flowfabric.contract.step import StepInfo, key_name, name_came, name_inside, short_name
 from flowfabric.parameters import signature_of
 from flowfabric.worker.attempt import handled_error
 from flowfabric.worker.in_step import SCOPE
@@ -128,12 +128,19 @@ def _name_in(steps: Steps, kept: StoredJournal, name: str, formerly: Sequence[st
         is_undone = known is not None and undone is not None and undone.covers(known)
         is_begun = is_stored(steps, kept, former) or short_name(former) in kept.undos_by_name
         is_begun = is_begun or (_was_cancelled(kept, former) and not _was_cancelled(kept, name))
+        is_begun = is_begun or (undone is None and _has_only_key_of(kept, former, name))
         if is_begun and not is_undone and former not in steps.names:
             steps.renamed[name] = former
             if chosen is not None:  # its other tries are not requested
                 steps.decided.add(tried_name(former, kept.steps))
             return former
     return name
+
+
+def _has_only_key_of(kept: StoredJournal, former: str, name: str) -> bool:
+    """Say whether a step has its key by a former name. Undone by another name, it would keep that key in a rollback."""
+    is_known = key_name(name) in kept.keys or short_name(name) in kept.undos_by_name
+    return key_name(former) in kept.keys and not is_known and not _was_cancelled(kept, name)
 
 
 def _was_cancelled(kept: StoredJournal, name: str) -> bool:
