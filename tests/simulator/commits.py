@@ -37,7 +37,10 @@ def watching(name: str, command: Any) -> Iterator[None]:
     try:
         yield
     except FlowFabricError as error:
-        if run in written and error.code in UNCHANGED and not _has_only_settled(name, command, written[run]):
+        is_denied = run in written and error.code in UNCHANGED
+        if is_denied and not (
+            _has_only_settled(name, command, written[run]) or _may_set_aside(name, command)
+        ):
             History.current.violate("a call denies its change", f"{name}: {error}", run)
         # Clients ignore refusals, so the scenario would silently lack these runs.
         if name.endswith(".create") and error.code == "invalid_input":
@@ -45,6 +48,16 @@ def watching(name: str, command: Any) -> Iterator[None]:
         raise
     finally:
         _WRITTEN.reset(token)
+
+
+def _may_set_aside(name: str, command: Any) -> bool:
+    """Whether an earlier attempt has left this call half written. That is set aside before the new one is made."""
+    calls = (each for each in History.current.called(name) if name == "flow.call" and not each.is_ok)
+    return any(
+        (each.command.execution_id, each.command.name) == (command.execution_id, command.name)
+        and each.command.fence.attempt_id != command.fence.attempt_id
+        for each in calls
+    )
 
 
 def _has_only_settled(name: str, command: Any, record: Any) -> bool:

@@ -11,6 +11,8 @@ from tests.simulator.outcome import Outcome
 from tests.simulator.reviewing import QUESTION
 from tests.simulator.task_checks import find_callers_of_reruns, has_changed
 
+OF_RERUNS = "was undone(,| and is)|the rerun does not come to its|undone work|retention has removed its run"
+
 
 def check_warnings(outcome: Outcome, history: History) -> None:
     """Correct code is not warned of. Events of the worker's own have names, and warnings about code are sentences."""
@@ -32,9 +34,7 @@ def check_warnings(outcome: Outcome, history: History) -> None:
             or history.counts[outcome.runs[found[2]].info.tags[UNDOES_TAG], "note drifts"]
         ):
             continue
-        if re.search(
-            "was undone(,| and is)|the rerun does not come to its|undone work", found[1]
-        ) and outcome.was_rerun(found[2]):
+        if re.search(OF_RERUNS, found[1]) and outcome.was_rerun(found[2]):
             continue
         if "has run again since this task got" in found[1] and found[2] in with_new_values:
             continue
