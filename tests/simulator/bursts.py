@@ -27,7 +27,7 @@ def draw(seed: str) -> list[Event]:
         sooner = run["t"] - chance.randrange(min(run["t"], 6) + 1)
         own = (each for each in whole if run["id"] in (each.get("id"), each.get("run")))
         events += [each | {"t": max(0, each["t"] - sooner)} if "t" in each else each for each in own]
-    return [*events, *_bystanders(chance), *_burst(chance)]
+    return [*events, *_bystanders(chance), *draw_faults(chance)]
 
 
 def _bystanders(chance: random.Random) -> list[Event]:
@@ -40,7 +40,7 @@ def _bystanders(chance: random.Random) -> list[Event]:
     ]
 
 
-def _burst(chance: random.Random) -> list[Event]:
+def draw_faults(chance: random.Random) -> list[Event]:
     names = chance.sample(sorted(FAULTS.keys() - OF_SETUPS), chance.choice([1, 2, 2, 3]))
     events, at = [], chance.randrange(7) + chance.choice([0, 0.003, -0.019, chance.random()]) % 1
     for name in chance.choices(names, k=chance.randint(2, 5)):

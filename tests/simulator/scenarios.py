@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import random
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from tests.simulator import (
     aimed,
@@ -46,8 +46,19 @@ FAULTS_OF_SETUPS = (
 """A scenario with such a setup has this fault, within so many seconds."""
 
 
-def draw(seed: str) -> list[Event]:
-    events, chance = _with_deadlines(seed, _draw(seed)), random.Random(f"{seed}/offbeat")
+class Mix:
+    """The shares of the parts of a scenario."""
+
+    submissions = SUBMISSIONS
+    setup_share_min = 0.0
+
+    def draw_rare(self, part: Callable[..., list[Event]], seed: str, *arguments: object) -> list[Event]:
+        """Return the events of a part that most seeds leave out."""
+        return part(seed, *arguments)
+
+
+def draw(seed: str, mix: Mix | None = None) -> list[Event]:
+    events, chance = _with_deadlines(seed, _draw(seed, mix or Mix())), random.Random(f"{seed}/offbeat")
     return [_offbeat(chance, each) for each in events] if chance.random() < 0.3 else events
 
 
@@ -95,7 +106,7 @@ def _offbeat(chance: random.Random, event: Event) -> Event:
     return event | {"t": event["t"] + late()} if "run" in event and "t" in event else event
 
 
-def _draw(seed: str) -> list[Event]:
+def _draw(seed: str, mix: Mix) -> list[Event]:
     chance = random.Random(f"{seed}/scenario")
     kinds = _some(chance, OPTIONS, chance.choice([0.05, 0.2, 0.5]))
     items, operations_on_runs = _some(chance, ITEMS, 0.7), _some(chance, ON_RUNS, 0.6)
@@ -109,7 +120,7 @@ def _draw(seed: str) -> list[Event]:
     at_limit = chance.choice(["wait", "wait", "wait", "fail", "ask"])
     kinds += PAID * (at_limit != "wait")
     events: list[Event] = []
-    for number in range(SUBMISSIONS):
+    for number in range(mix.submissions):
         drawer = Drawer(random.Random(f"{seed}/run/{number}"), kinds, items)
         drawer.is_deep = number % 4 == 3
         submission = drawer.submission(number, namespaces)
@@ -142,7 +153,8 @@ def _draw(seed: str) -> list[Event]:
         (0.15, {"encrypted": True}),
         (0.2, {"large_from": chance.choice([8, 100])}),
     ]
-    events += [{"act": "set_up", **setup} for share, setup in setups if chance.random() < share]
+    shares = ((share and max(share, mix.setup_share_min), setup) for share, setup in setups)
+    events += [{"act": "set_up", **setup} for share, setup in shares if chance.random() < share]
     if any(each.get("on_hard_limit") == "ask" for each in events):
         events.append(_on_namespace(chance, ["review"], "default"))
     for setup, fault, within_s in FAULTS_OF_SETUPS:
@@ -153,26 +165,26 @@ def _draw(seed: str) -> list[Event]:
         *events,
         *meetings.runs_for(events),
         *_without_keys(seed, events),
-        *saving.draw(seed),
+        *mix.draw_rare(saving.draw, seed),
         *renamings.draw(seed, events, items),
         *overruns.draw(seed, events),
         *_at_scale(seed, kinds, items, operations_on_runs),
-        *_stepwise(seed, kinds, items),
+        *([] if _brief_retention(seed) else mix.draw_rare(_stepwise, seed, kinds, items)),  # it has no keys
         *_redone(seed, kinds, items),
-        *_stragglers(seed, kinds, items),
-        *_revived(seed, kinds, items),
-        *second_tries.draw(seed, kinds, items),
-        *pipelines.draw(seed, kinds),
+        *mix.draw_rare(_stragglers, seed, kinds, items),
+        *mix.draw_rare(_revived, seed, kinds, items),
+        *mix.draw_rare(second_tries.draw, seed, kinds, items),
+        *mix.draw_rare(pipelines.draw, seed, kinds),
         *_crashing(seed, kinds, items),
         *_scheduling(seed),
-        *_hammered(seed, kinds, items),
-        *_spared(seed, kinds, items),
-        *_scripts(seed),
+        *mix.draw_rare(_hammered, seed, kinds, items),
+        *mix.draw_rare(_spared, seed, kinds, items),
+        *mix.draw_rare(_scripts, seed),
         *_relays(seed, events),
-        *_sagas(seed),
-        *successes.draw(seed),
-        *_on_call(seed),
-        *_ambush(seed),
+        *mix.draw_rare(_sagas, seed),
+        *mix.draw_rare(successes.draw, seed),
+        *mix.draw_rare(_on_call, seed),
+        *mix.draw_rare(_ambush, seed),
         *_stutter(seed),
         *_brief_retention(seed),
         *aimed.draw(seed),
@@ -464,7 +476,7 @@ def _at_scale(seed: str, kinds: list[str], items: list[str], operations: list[st
 def _stepwise(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
     """Return a workflow that is built member by member. Some are kept so briefly that a rerun outlasts that."""
     chance = random.Random(f"{seed}/stepwise")
-    if chance.random() < 0.5 or _brief_retention(seed):  # members have no keys
+    if chance.random() < 0.5:
         return []
     drawer = Drawer(chance, kinds, items)
     plans = [drawer.plan(2, f"m{member}.") for member in range(4)]
