@@ -88,6 +88,21 @@ def test_a_check_of_holders_spares_a_task_that_was_revoked_meanwhile(town: Town,
     assert is_full(town) == (after_ms < STOPS_WITHIN_MS)
 
 
+@pytest.mark.parametrize("then", ["revoked", "stopped", "nothing"])
+def test_a_next_lease_that_overtakes_a_revocation_waits_for_the_task(town: Town, then: str) -> None:
+    town.claim(run := Run(1, ["a"]))
+    ends_at_ms = town.decide(lambda book: book.holder(run.id)).check_at_ms
+    again = partial(admission.admit, run=replace(town.request(run), lease_epoch=2, is_restarted=True))
+    assert town.decide(again).again_at_ms is not None
+    if then == "revoked":
+        revoke(town, run)
+    elif then == "stopped":
+        town.decide(lambda book: admission.release(book, Release(run.id, 1)))
+    assert (town.decide(again) is None) == (then == "stopped")
+    town.now_ms = ends_at_ms
+    assert town.decide(again) is None and is_full(town)
+
+
 def test_a_revocation_frees_the_slot_of_an_earlier_lease(town: Town) -> None:
     """That lease's release was lost, and the revoked one was never admitted."""
     town.claim(run := Run(1, ["a"]))

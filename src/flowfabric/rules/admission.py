@@ -57,6 +57,8 @@ class Admit(msgspec.Struct, frozen=True, kw_only=True):
     attempt_index: int = 0
     is_resumed: bool = False
     """Its attempt goes on after a wait or delay."""
+    is_restarted: bool = False
+    """It is reclaimed or rerun, so a revoke or a cancel may have ended its last lease."""
     quota: KindQuota | None
     """Defines the quota of its task on first use."""
     estimate: Amounts
@@ -144,7 +146,11 @@ def admit(book: Book, run: Admit) -> Denial | None:
             return Denial()
         if known.lease_epoch > run.lease_epoch or (known.lease_epoch == run.lease_epoch and known.shares):
             return None
-        if known.runs_on and known.check_at_ms > book.now_ms:
+        # This admission may have overtaken the release that says whether the former task has stopped.
+        may_run_on = run.is_restarted and any(share.runs for share in known.shares.values())
+        if (known.runs_on or may_run_on) and known.check_at_ms > book.now_ms:
+            if not known.runs_on:
+                book.hold(run.execution_id, replace(known, runs_on=True))
             return Denial(again_at_ms=min(known.check_at_ms, book.now_ms + limits.STOPPING_LOOKED_AT_MS))
         was_called = any(share.is_called for share in known.shares.values())
         release(book, Release(run.execution_id, run.lease_epoch))

@@ -36,6 +36,7 @@ from flowfabric.contract.limit import (
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.policies import ExecutionPolicy
 from flowfabric.contract.relations import MERGED_TAG, UNDOES_TAG
+from flowfabric.contract.states import AttemptType
 from flowfabric.contract.worker import TaskRead, WorkerStore
 from flowfabric.deadlines import within
 from flowfabric.rules.admission import Admit
@@ -163,6 +164,8 @@ class ImpliedLimits:
             is_new=lease.attempt_index == 0 and not lease.resumed,
             attempt_index=lease.attempt_index,
             is_resumed=lease.resumed,
+            is_restarted=lease.attempt_type in (AttemptType.RECLAIM, AttemptType.REPLAY)
+            and not lease.resumed,
             quota=terms.quota,
             estimate=terms.estimate,
         )
