@@ -219,7 +219,8 @@ class Interpreter(Cooperating):
             if item["do"] in ("wait", "inbox", "callback") and pause and pause.suspend and not was_pausing:
                 self.note("suspends", name=item["name"], condition=pause.suspend.condition)
             raise
-        if "may_be_cut" not in item:
+        # A time limit may cut off a delay whose pause holds. The next start leaves that delay out.
+        if "may_be_cut" not in item and not (self.ctx._run.pause and "'delay'" in str(item)):
             self.note("got", name=item["name"], value=value, is_in_step=self.ctx.is_in_step)
             if "is_kept" in item:
                 self.note("keeps", name=item["name"], value=value)
