@@ -207,3 +207,35 @@ async def test_each_try_gets_the_same_objects(ff: Lab, at: int) -> None:
     await undoing_of(ff, await ff.submit(with_details, at))
     assert set(happened) == {"start", repr(VALUES[at])}
     assert (happened.count("start") == 2) == (VALUES[at] == "plain")
+
+
+@app.task(retries=3, backoff="1s")
+async def retried_member(ctx: Context, retries: int, life: int = 0) -> None:
+    seen = (life, ctx.retry_count)
+    if ctx.retry_count < retries - life:
+        raise ConnectionError
+
+    def release() -> None:
+        happened.append(seen)
+        if len(happened) == 1:
+            raise ConnectionError
+
+    await ctx.undo("pay", release)
+    await ctx.step("pay", pay)
+    if not life:
+        await ctx.begin_anew(retries=retries, life=1)
+    await ctx.wait_for_signal("confirmed")
+
+
+@pytest.mark.parametrize("retries", [1, 2, 3])
+async def test_the_replay_keeps_its_retry_count_when_the_workflow_is_rerun(ff: Lab, retries: int) -> None:
+    """The rerun of a member waits for its undoing, and has set the run's own count back by then."""
+    flow = app.workflow("order")
+    run = await ff.client.submit(flow.outcomes([flow.add(retried_member, retries)]))
+    await ff.advance(minutes=1)
+    await run.cancel()
+    await ff.advance(seconds=0.001)
+    assert len(happened) == 1
+    await run.rerun()
+    await ff.advance(minutes=1)
+    assert happened[:3] == [(1, retries - 1), (1, retries - 1), (0, retries)]

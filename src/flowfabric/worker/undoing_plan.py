@@ -14,9 +14,10 @@ import msgspec
 from msgspec.structs import replace
 
 from flowfabric.contract import limits
-from flowfabric.contract.attempt import AttemptDescribe
+from flowfabric.contract.attempt import AttemptList
 from flowfabric.contract.execution import ExecutionSnapshot
-from flowfabric.contract.states import AttemptRecordState, PublicState
+from flowfabric.contract.paging import pages
+from flowfabric.contract.states import AttemptType
 from flowfabric.contract.step import StepInfo, name_came
 from flowfabric.worker import kept_undos
 from flowfabric.worker.attempt import Attempt
@@ -149,9 +150,9 @@ async def _own_deeds(
 ) -> Plan:
     found = Plan()
     until_ms, earlier = limits.TIMESTAMP_MAX_MS, 0
-    ended = replace(ended, retry_count=ended.retry_count - await _ended_before_retry(run, ended))
+    types = await _read_attempt_types(run, ended)
     while True:
-        past = EndedHandler(run, task, ended, undone, earlier, until_ms)
+        past = EndedHandler(run, task, ended, types, undone, earlier, until_ms)
         kept = await past.journal.read()
         stretch = Stretch(earlier, past.journal.begun_at_ms, until_ms, kept, past)
         deeds = [_kept_deed(task, stretch, entry) for entry in kept.to_undo]
@@ -168,7 +169,7 @@ async def _own_deeds(
                 if deeds[at].how is None and entry.number < end.number
             ]
             if lacking or has_unstored:  # the last attempt has taken another way, or has not got as far
-                other = EndedHandler(run, task, ended, undone, earlier, until_ms, end)
+                other = EndedHandler(run, task, ended, types, undone, earlier, until_ms, end)
                 registered, then = await other.undos(), (await other.journal.read()).to_undo
                 latest = {undone_by(entry.name): entry.name for entry in then}
                 by_entry = {latest.get(key): undo for key, undo in _with_keys(registered)}
@@ -184,15 +185,13 @@ async def _own_deeds(
             return found
 
 
-async def _ended_before_retry(run: Attempt, ended: ExecutionSnapshot) -> bool:
-    """Say whether a run counts a retry that never began. Its last attempt has then seen one less."""
-    last = ended.current_attempt
-    if not ended.retry_count or last is None or last.state is not AttemptRecordState.ENDED_FAILURE:
-        return False
-    if ended.public_state is PublicState.CANCELLED:
-        return True
-    command = AttemptDescribe(execution_id=ended.execution_id, attempt_index=last.attempt_index)
-    return (await run.reads.attempt.describe(command)).ended_at_ms != ended.completed_at_ms
+async def _read_attempt_types(run: Attempt, ended: ExecutionSnapshot) -> dict[int, AttemptType]:
+    """Return the types of a run's attempts by index. Its own count of retries may be that of a next attempt."""
+    if ended.current_attempt is None or not ended.current_attempt.attempt_index:
+        return {}
+    command = AttemptList(execution_id=ended.execution_id, limit=limits.ATTEMPT_PAGE_MAX)
+    found = pages(run.reads.attempt.list, command)
+    return {each.attempt_index: each.attempt_type async for page in found for each in page.attempts}
 
 
 def _kept_deed(task: AnyTask, stretch: Stretch, entry: StepInfo) -> Undoable:
