@@ -11,6 +11,7 @@ from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS, LATE_S, was_delayed
 from tests.simulator.machine import play_apart
 from tests.simulator.outcome import Outcome
+from tests.simulator.task_checks import has_new_code
 from tests.simulator.tasks import app
 
 
@@ -59,7 +60,8 @@ def check_logs(outcome: Outcome, history: History) -> None:
     # Neither is stored, so the next start is no replay.
     delayed = {command.execution_id for command in pauses}
     # A new step ends the replay, too.
-    renamed = {note.run for note in history.notes["changes"] if note.how == "rename"}
+    changes = history.notes["changes"]
+    renamed = {note.run for note in changes if note.how == "rename" or has_new_code(history, note.run)}
     stores = history.requested("step.store")
     with_pauses = {each.execution_id for each in stores for step in each.steps if ": pause " in step.name}
     at_failovers = {  # lost lines are not written again

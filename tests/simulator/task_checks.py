@@ -407,7 +407,7 @@ def check_shown_output(outcome: Outcome, history: History) -> None:
             shown = Counter(tuple(each.value) for each in run.shown if tuple(each.value) in wanted)
             if run_id not in anew and (twice := [value for value, count in shown.items() if count > 1]):
                 history.violate("a page shows output twice", twice, run_id)
-            if (lost := sorted(wanted - shown.keys())) and not _has_new_code(history, run_id):
+            if (lost := sorted(wanted - shown.keys())) and not has_new_code(history, run_id):
                 history.violate("a page lacks output", lost, run_id)
 
 
@@ -480,10 +480,10 @@ def find_callers_of_reruns(outcome: Outcome, history: History) -> set[str]:
 
 def has_changed(history: History, run: str) -> bool:
     """Whether a run's code took another way: by a new version, or an error of a branch outside of steps."""
-    return _has_new_code(history, run) or history.counts[run, "note fails"] > 0
+    return has_new_code(history, run) or history.counts[run, "note fails"] > 0
 
 
-def _has_new_code(history: History, run: str) -> bool:
+def has_new_code(history: History, run: str) -> bool:
     return len({note.version for note in history.notes["changes"] if note.run == run}) > 1
 
 
