@@ -13,6 +13,7 @@ import pytest
 from flowfabric import App, Context, PermanentError, StepFailed
 from flowfabric.client.facade import Client
 from flowfabric.contract.execution import ExecutionList
+from flowfabric.contract.payloads import Payload
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.suspension import SuspensionList
 from flowfabric.worker import Worker, calls
@@ -307,3 +308,18 @@ async def test_an_undoing_takes_no_number_past_a_lost_result(ff, page: int, gap_
     assert (await run.describe()).undoing.public_state is PublicState.FAILED
     assert all(page == frame for page, frame in withdrawn)
     assert len(withdrawn) == 2 if naming == "own" else len(withdrawn) >= page * bool(gap_s)
+
+
+async def test_a_check_sees_a_caller_between_the_end_of_its_call_and_the_result(ff) -> None:
+    """The caller has stored the signal of that end, and the call has been rerun since."""
+    run = await ff.client.submit(album, gap_s=100, then="succeeds")
+    await ff.advance(seconds=10)
+    history = await read_history(ff.backend, run.id, 0)
+    (came,) = (each for each in history.journal.steps if each.name == "scan: came")
+    signal = msgspec.structs.replace(came, name="scan~0", is_note=False, payload=Payload(b"[]"))
+    history = msgspec.structs.replace(
+        history,
+        journal=msgspec.structs.replace(history.journal, steps=(signal,)),
+        called=tuple(msgspec.structs.replace(each, end=None) for each in history.called),
+    )
+    assert (await asyncio.to_thread(play, history, album)).outcome == "goes_on"

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from flowfabric.contract.errors import AboutChanged, FlowNotFound, Misuse
+from flowfabric.contract.errors import AboutChanged, ExecutionNotTerminal, FlowNotFound, Misuse
 from flowfabric.contract.execution import ExecutionContext, ResultUnion
 from flowfabric.contract.flow import FlowCall, FlowCalled, FlowListMembers, MemberPage
 from flowfabric.contract.relations import end_key
@@ -97,7 +97,8 @@ class PastStores:
     async def _read_result(self, command: Any) -> ResultUnion:
         if (end := self._ends.get(command.execution_id)) is not None:
             return end
-        return await asyncio.get_running_loop().create_future()  # it has not ended
+        await asyncio.sleep(command.wait_ms / 1_000)
+        raise ExecutionNotTerminal
 
     async def _list_members(self, command: FlowListMembers) -> MemberPage:
         for call in self._history.called:
