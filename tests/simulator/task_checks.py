@@ -117,6 +117,11 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
                 is_excused |= history.had(
                     "kill_server", "store_away", "full_disk", since=due_at, until=due_at
                 )
+                # A full disk refuses both a stalled admission and the return of its lease.
+                granted_at = due_at - LEASE_TTL_S
+                is_excused |= history.had(
+                    "slow_store", since=granted_at, until=granted_at + 1
+                ) and history.had("full_disk", since=granted_at, until=granted_at + 3)
             is_excused |= run_id in refused and history.had("hiccups")  # its release is sent once
             if event.reason == "lease_expired" and not is_excused:
                 history.violate("a lease runs out without a cause", event, run_id)
