@@ -33,6 +33,10 @@ def test_former_failures(part: int) -> None:
     assert simulate(*FAILURES[part::3]).count(": ok") == len(FAILURES[part::3])
 
 
+def test_a_dense_scenario() -> None:
+    assert ": ok" in simulate("--dense", "--seed", 1)
+
+
 def has_threads_and_children(seed: int) -> bool:
     """Whether a burst submits both kinds of tasks to a queue that stays open."""
     events = bursts.draw(str(seed))

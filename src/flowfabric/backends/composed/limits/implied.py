@@ -49,6 +49,7 @@ READ_WITHIN_S: Final = 1.0
 """How long claims wait for the book; after that the known limits hold on."""
 AWAY_S: Final = 5.0
 """How long a book that did not answer is left alone."""
+_RESTARTS: Final = (AttemptType.RECLAIM, AttemptType.REPLAY)
 TERMS_MAX: Final = 1_024
 _OF_POLICY: Final = ("quota", "quota_ids", "budget_ids", "estimate")
 
@@ -164,8 +165,7 @@ class ImpliedLimits:
             is_new=lease.attempt_index == 0 and not lease.resumed,
             attempt_index=lease.attempt_index,
             is_resumed=lease.resumed,
-            is_restarted=lease.attempt_type in (AttemptType.RECLAIM, AttemptType.REPLAY)
-            and not lease.resumed,
+            is_restarted=lease.attempt_type in _RESTARTS and not lease.resumed,
             quota=terms.quota,
             estimate=terms.estimate,
         )
