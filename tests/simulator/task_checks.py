@@ -269,8 +269,11 @@ def check_once(outcome: Outcome, history: History) -> None:
             )
     began_anew = {note.run for note in history.notes["start"] if note.life}
     began_anew |= {note.run for note in history.notes["relays_anew"]}
+    # A step that is renamed without `formerly` runs again, and its branch takes other numbers.
+    renamed = {note.run for note in history.notes["changes"] if note.how == "rename"}
     for (run, name, _), ids in children.items():
-        if len(ids) > 1 and outcome.has_whole_attempts(run) and run not in began_anew:
+        is_same = run not in began_anew and not (run in renamed and has_new_code(history, run))
+        if len(ids) > 1 and outcome.has_whole_attempts(run) and is_same:
             history.violate("a call has two children", (name, sorted(ids)), run)
     undone = Counter((note.run, note.name) for note in history.notes["undone"])
     for (run, name), count in undone.items():
