@@ -98,7 +98,8 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
                 run_id in revoked or (run_id, event.lease_epoch) not in started
             )
             is_excused = is_stuck or event.lease_id in overtaken or worker in gone | history.silenced
-            is_excused |= run_id in revoked and history.had("clock_jump")  # a revoke gives no time to renew
+            # A revoke gives no time to renew.
+            is_excused |= run_id in revoked and (had_outage or history.had("clock_jump"))
             at = outcome.seconds(event.at_ms) if outcome.is_clock_steady else 0
             is_excused |= history.had("lossy_network", since=at - LEASE_TTL_S - 2)
             # Reads do not show a full disk, and the holder may still back off when it is cleared.
