@@ -453,7 +453,8 @@ def check_submits(outcome: Any, history: History) -> None:
     """A submitted task does not stay cancelled for the end of a submitter that has succeeded since."""
     on_other_ways = {note.run for note in history.notes["relays_anew"]}
     on_other_ways |= {each.execution_id for each in history.requested("execution.replay") if each.from_step}
-    last = {(note.run, note.name): note.task for note in history.notes["submits"]}
+    # A rerun comes to a fallback or cleanup only if the hop before it fails again.
+    last = {(each.run, each.name): each.task for each in history.notes["submits"] if each.name[-2:] != "rb"}
     for _, ids in _sagas(outcome, history):
         for (run, _name), task in last.items():
             if run in ids - on_other_ways and task in ids and outcome.runs[run].state == "completed":
