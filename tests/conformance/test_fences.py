@@ -28,6 +28,7 @@ from flowfabric.contract.lease import Lease
 from flowfabric.contract.operations import OPERATIONS
 from flowfabric.contract.payloads import Fence, Payload
 from flowfabric.contract.states import CancelSource
+from flowfabric.worker.leases import loss_reason
 from tests.commands import fields
 from tests.conformance import situations
 from tests.conformance.world import OTHER_UUID, TTL_MS, UNKNOWN, World, case, frame, retrying, won
@@ -448,3 +449,17 @@ async def test_who_lost_the_lease_cannot_append(world: World, how: str) -> None:
     if how == "taken over":
         await world.claim_one("other")
     await world.refused(StaleOwnerCannotAppend, world.stream.append(lease, frames=(frame(1),)))
+
+
+@pytest.mark.every_store
+@pytest.mark.parametrize("situation", situations.ALL.values(), ids=situations.ALL)
+async def test_a_refused_append_names_the_loss(world: World, situation: situations.Situation) -> None:
+    """A worker reads the same reason from a refused append as from a renewal. It cannot tell how a lease was taken."""
+    execution_id = await situation(world)
+    fence = Fence(lease_id=OTHER_UUID, lease_epoch=1, attempt_id=OTHER_UUID)  # type: ignore[arg-type]
+    with pytest.raises(Refused) as renewal:
+        await world.lease.renew(execution_id, fence=fence)
+    with pytest.raises(Refused) as append:
+        await world.stream.append(execution_id, attempt_index=0, fence=fence, frames=(frame(1),))
+    is_taken = isinstance(renewal.value, LeaseExpired | LeaseRevoked)
+    assert loss_reason(append.value) == (StaleLease.code if is_taken else loss_reason(renewal.value))

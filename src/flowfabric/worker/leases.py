@@ -20,11 +20,14 @@ from flowfabric.contract.errors import (
     FlowFabricError,
     Misuse,
     Refused,
+    StaleLease,
+    StaleOwnerCannotAppend,
+    StreamClosed,
     Unavailable,
 )
 from flowfabric.contract.lease import Lease, LeaseRelease, LeaseRenew
 from flowfabric.contract.operations import OPERATIONS
-from flowfabric.contract.states import TerminalOutcome
+from flowfabric.contract.states import PublicState, TerminalOutcome
 from flowfabric.contract.transient import TRANSIENT, is_lockout, is_unanswered
 from flowfabric.telemetry import log
 from flowfabric.virtual_time import clock_of
@@ -81,7 +84,15 @@ LOST_CODES: Final = frozenset(
 CLOCK_WAITS_MAX_MS: Final = 5_000
 """The estimate of the store's clock stands still for a correction up to this. A larger one means that it was set."""
 
-OVER: Final = LOST_CODES | {EXECUTION_DEADLINE, *(outcome.value for outcome in TerminalOutcome)}
+_REASON_OF_END: Final = {
+    each.value: each.value for each in TerminalOutcome if each is not TerminalOutcome.NONE
+} | {
+    PublicState.COMPLETED.value: TerminalOutcome.SUCCESS.value,
+    PublicState.EXPIRED.value: EXECUTION_DEADLINE,
+}
+"""The reason of a loss for each outcome and each final state of a run."""
+
+OVER: Final = LOST_CODES.union(_REASON_OF_END.values())
 """Reasons for which the store has nothing left of a lease."""
 
 
@@ -249,11 +260,15 @@ def release_of(lease: Lease, reason: str) -> LeaseRelease:
 
 
 def loss_reason(error: FlowFabricError) -> str | None:
-    """Name why a lease is gone: how the run ended, else the refusal's code. None if the error means no loss."""
+    """Name why a lease is gone: how the run ended, else the refusal's code. None if the error means no loss.
+
+    Appends have their own refusals. They get the reasons of all other calls, which decide how a task is stopped.
+    """
     if not isinstance(error, Refused) or error.code not in LOST_CODES:
         return None
-    if isinstance(error, ExecutionNotActive):
-        outcome = error.details.get("terminal_outcome")
-        if isinstance(outcome, str) and outcome != "none":
-            return EXECUTION_DEADLINE if outcome == "expired" else outcome
+    if isinstance(error, StaleOwnerCannotAppend):
+        return StaleLease.code
+    if isinstance(error, ExecutionNotActive | StreamClosed):
+        end = error.details.get("terminal_outcome") or error.details.get("public_state")
+        return _REASON_OF_END.get(str(end), ExecutionNotActive.code)
     return error.code

@@ -1,0 +1,72 @@
+"""A task stops in the same way whichever of its calls finds that its lease has ended."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from structlog.testing import capture_logs
+
+from flowfabric import App, Context
+from flowfabric.contract.execution import ExecutionCancel, ExecutionFail, ExecutionSetDeadline
+from flowfabric.contract.states import CancelSource, FailureClass
+from flowfabric.worker import Worker
+from tests.worker.rig import Rig, until
+
+app = App("reasons")
+
+
+async def work(ctx: Context, call: str, folder: str) -> None:
+    Path(folder, "begun").touch()
+    try:
+        while True:
+            await (ctx.progress(1) if call == "progress" else ctx.stream("a word"))
+            await (asyncio.sleep(0) if call == "stream" else ctx.flush())
+    finally:
+        await asyncio.to_thread(Path(folder, "part").write_text, str(ctx.cancel_reason))
+        Path(folder, "part").rename(Path(folder, "reason"))
+
+
+@app.task
+async def inside(ctx: Context, call: str, folder: str) -> None:
+    await work(ctx, call, folder)
+
+
+@app.task(process=True)
+async def apart(ctx: Context, call: str, folder: str) -> None:
+    await work(ctx, call, folder)
+
+
+@pytest.fixture(autouse=True)
+def _no_notices(rig: Rig, monkeypatch) -> None:
+    monkeypatch.setattr(rig.stores.worker, "listen", lambda _: asyncio.Event().wait())
+
+
+async def end(rig: Rig, run, reason: str) -> None:
+    source, execution = CancelSource.OPERATOR_OVERRIDE, rig.stores.execution
+    if reason == "cancelled":
+        await execution.cancel(ExecutionCancel(execution_id=run, source=source))
+    elif reason == "execution_deadline":
+        await execution.set_deadline(ExecutionSetDeadline(execution_id=run, deadline_at_ms=1))
+    else:
+        await execution.fail(
+            ExecutionFail(execution_id=run, fence=None, source=source, failure_class=FailureClass.PERMANENT)
+        )
+
+
+@pytest.mark.parametrize("call", ["progress", "stream", "flush"])
+@pytest.mark.parametrize(
+    ("task", "reason"),
+    [(inside, "cancelled"), (inside, "execution_deadline"), (inside, "failed"), (apart, "cancelled")],
+)
+async def test_the_task_cleans_up_and_has_the_reason(rig: Rig, tmp_path: Path, task, reason, call) -> None:
+    """Only a cancel or a deadline gives a process the time for that. A cancel is no cause for a warning."""
+    with capture_logs() as lines:
+        async with Worker(rig.stores, app, lease_ttl="1h"):
+            run = await rig.submit(task, call=call, folder=str(tmp_path))
+            await until((tmp_path / "begun").exists, 100)
+            await end(rig, run, reason)
+            await until((tmp_path / "reason").exists)
+    assert (tmp_path / "reason").read_text() == reason
+    assert reason != "cancelled" or not [line for line in lines if line["log_level"] == "warning"]
