@@ -12,6 +12,7 @@ from flowfabric import App, Context
 from flowfabric.contract.execution import ExecutionCancel, ExecutionFail, ExecutionSetDeadline
 from flowfabric.contract.states import CancelSource, FailureClass
 from flowfabric.worker import Worker
+from flowfabric.worker.attempts import Attempts
 from tests.worker.rig import Rig, until
 
 app = App("reasons")
@@ -28,13 +29,23 @@ async def work(ctx: Context, call: str, folder: str) -> None:
         Path(folder, "part").rename(Path(folder, "reason"))
 
 
-@app.task
+@app.task(timeout="1h")
 async def inside(ctx: Context, call: str, folder: str) -> None:
     await work(ctx, call, folder)
 
 
 @app.task(process=True)
 async def apart(ctx: Context, call: str, folder: str) -> None:
+    await work(ctx, call, folder)
+
+
+@app.task(timeout="1s", retries=1, backoff="1h")
+async def overruns(ctx: Context, call: str, folder: str) -> None:
+    await work(ctx, call, folder)
+
+
+@app.task(timeout="1s")
+async def overruns_for_good(ctx: Context, call: str, folder: str) -> None:
     await work(ctx, call, folder)
 
 
@@ -70,3 +81,15 @@ async def test_the_task_cleans_up_and_has_the_reason(rig: Rig, tmp_path: Path, t
             await until((tmp_path / "reason").exists)
     assert (tmp_path / "reason").read_text() == reason
     assert reason != "cancelled" or not [line for line in lines if line["log_level"] == "warning"]
+
+
+@pytest.mark.parametrize("call", ["progress", "stream"])
+@pytest.mark.parametrize("task", [overruns, overruns_for_good])
+async def test_the_store_is_first_to_see_a_timeout(rig: Rig, tmp_path: Path, monkeypatch, task, call) -> None:
+    """The task has the same reason as from its worker's timer, and the log has the failure."""
+    monkeypatch.setattr(Attempts, "_time_out", lambda *_: None)
+    with capture_logs() as lines:
+        async with Worker(rig.stores, app, lease_ttl="1h"):
+            await rig.submit(task, call=call, folder=str(tmp_path))
+            await until(lambda: any(line.get("category") == "attempt_timeout" for line in lines))
+    assert (tmp_path / "reason").read_text() == "attempt_timeout"

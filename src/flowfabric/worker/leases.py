@@ -95,6 +95,14 @@ _REASON_OF_END: Final = {
 OVER: Final = LOST_CODES.union(_REASON_OF_END.values())
 """Reasons for which the store has nothing left of a lease."""
 
+_AFTER_TIMEOUT: Final = (
+    TerminalOutcome.FAILED,
+    TerminalOutcome.SUCCESS,
+    ExecutionNotActive.code,
+    StaleLease.code,
+)
+"""Reasons for a lost lease that follow a timeout: the run has failed, or its retry waits, runs or has succeeded."""
+
 
 class HeldLease:
     """A lease this process holds."""
@@ -272,3 +280,8 @@ def loss_reason(error: FlowFabricError) -> str | None:
         end = error.details.get("terminal_outcome") or error.details.get("public_state")
         return _REASON_OF_END.get(str(end), ExecutionNotActive.code)
     return error.code
+
+
+def may_have_timed_out(lease: Lease, lost_reason: str | None) -> bool:
+    """Say whether a lease that is lost for this reason may have been ended by its attempt's timeout."""
+    return lease.attempt_timeout_at_ms is not None and lost_reason in _AFTER_TIMEOUT
