@@ -19,6 +19,7 @@ from tests.simulator.tasks import OPTIONS
 
 TYPE_AFTER = {"ended_failure": "retry", "interrupted_reclaimed": "reclaim"}
 ENDS = ("released", "revoked", "expired")
+VAGUE = ("stream_closed", "stale_owner_cannot_append", "execution_not_active", "stale_lease", "failed")
 CLOCKS_APART_MS = 500
 """A worker times tries and timeouts by its estimate of the store's time."""
 UNHEARD = FAULTS.keys() - {
@@ -165,6 +166,27 @@ def check_stopping(outcome: Outcome, history: History) -> None:
         end = next((each for each in ends if each.reason != "marked_dead"), None)  # the dead get no notice
         if end is not None and outcome.seconds(end.at_ms) < note.t - 0.1:
             history.violate("a step begins after its lease has ended", (note, end), note.run)
+
+
+def check_stop_reasons(outcome: Outcome, history: History) -> None:
+    """`ctx.cancel_reason` names a cancel, a deadline or a timeout, whichever call has found the lease ended."""
+    for note in history.notes["end"] if outcome.is_clock_steady else ():
+        run = outcome.runs.get(note.run)
+        if run is None or outcome.was_rerun(note.run) or outcome.may_be_forgotten(note.run):
+            continue
+        timed_out = {
+            each.attempt_id
+            for each in run.attempts
+            if each.failure is not None and each.failure.category == "attempt_timeout"
+        }
+        is_named = any(
+            each.outcome in ("cancelled", "expired") or each.attempt_id in timed_out
+            for each in run.lease_events
+            if (each.lease_epoch, each.name.value) == (note.epoch, "released")
+        )
+        is_blurred = history.had(*BLURRING, since=note.t - LEASE_TTL_S, until=note.t)
+        if is_named and note.reason in VAGUE and not is_blurred:
+            history.violate("a task is stopped for a wrong reason", note, note.run)
 
 
 def check_former_holders(outcome: Outcome, history: History) -> None:

@@ -76,11 +76,11 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
         for fault in history.faults
     )
     revoked = {each.execution_id for each in history.requested("lease.revoke")}
-    found_overdue = {
-        call.command.execution_id
+    found_overdue = [
+        call
         for call in history.called("lease.revoke")
         if getattr(call.reply, "reason", "") == "already_expired"
-    }
+    ]
     started = {(note.run, note.epoch) for note in history.notes["start"]}
     overtaken = _find_overtaken_claims(history)
     # A member of a cancelled workflow may keep its lease, and is refused a new call.
@@ -104,8 +104,12 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
             )
             is_excused = is_stuck or event.lease_id in overtaken or worker in gone | history.silenced
             is_excused |= run_id in revoked and history.had("clock_jump")  # a revoke gives no time to renew
-            is_excused |= run_id in found_overdue and had_outage
             at = outcome.seconds(event.at_ms) if outcome.is_clock_steady else 0
+            is_excused |= had_outage and any(
+                call.command.execution_id == run_id
+                and (not at or call.began - 0.01 <= at <= call.ended + 0.01)
+                for call in found_overdue
+            )
             is_excused |= history.had("lossy_network", since=at - LEASE_TTL_S - 2)
             # Reads do not show a full disk, and the holder may still back off when it is cleared.
             is_excused |= any(

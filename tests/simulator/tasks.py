@@ -198,7 +198,7 @@ class Interpreter(Cooperating):
             self.note("raises", error=error)
             raise
         finally:
-            self.note("end", is_stopped=ctx._run.why_cancelled is not None)
+            self.note("end", is_stopped=ctx.is_cancelled, reason=ctx.cancel_reason)
 
     async def do(self, item: Item) -> Any:
         if self.is_plain and item["do"] in COOPERATING:
