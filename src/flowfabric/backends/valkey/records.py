@@ -134,6 +134,8 @@ class ValkeyRecords:
             return None
         names = [f"{letter}{index.decode()}" for letter in "azw"]
         ((attempt, failure, answers),) = await self._calls.read(partition, [("HMGET", key, *names)])
+        if attempt is None:  # retention has removed the run meanwhile
+            return None
         return msgspec.structs.replace(
             superseded_of(attempt, failure), answered=answers_of(execution_id, answers)
         )
