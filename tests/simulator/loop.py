@@ -322,6 +322,12 @@ class RealTimeLoop(Loop):
         """Serve a socket, also for a frozen process: its kernel would."""
         self.call_soon(lambda: handle.cancelled() or handle._run(), context=contextvars.Context())
 
+    def _sock_connect_cb(self, fut: asyncio.Future, sock: Any, address: Any) -> None:
+        """Stop watching a connected socket. A dead or frozen process would not, and the loop would spin."""
+        super()._sock_connect_cb(fut, sock, address)
+        if fut.done() and sock.fileno() >= 0:
+            self._remove_writer(sock.fileno())
+
     def _make_socket_transport(self, *args: Any, **options: Any) -> Any:
         transport = super()._make_socket_transport(*args, **options)
         if (process := PROCESS.get()) is not None:
