@@ -9,8 +9,11 @@ import pytest
 from structlog.testing import capture_logs
 
 from flowfabric import App, Context
+from flowfabric.backends import connect
+from flowfabric.backends.clock import ManualClock
 from flowfabric.contract.execution import ExecutionCancel, ExecutionFail, ExecutionSetDeadline
 from flowfabric.contract.states import CancelSource, FailureClass
+from flowfabric.engine.timers import run_due
 from flowfabric.worker import Worker
 from flowfabric.worker.attempts import Attempts
 from tests.worker.rig import Rig, until
@@ -24,9 +27,11 @@ async def work(ctx: Context, call: str, folder: str) -> None:
         while True:
             await (ctx.progress(1) if call == "progress" else ctx.stream("a word"))
             await (asyncio.sleep(0) if call == "stream" else ctx.flush())
-    finally:
-        await asyncio.to_thread(Path(folder, "part").write_text, str(ctx.cancel_reason))
+    except asyncio.CancelledError as cancel:
+        reasons = " or ".join({str(ctx.cancel_reason), str(cancel)})
+        await asyncio.to_thread(Path(folder, "part").write_text, reasons)
         Path(folder, "part").rename(Path(folder, "reason"))
+        raise
 
 
 @app.task(timeout="1h")
@@ -49,6 +54,18 @@ async def overruns_for_good(ctx: Context, call: str, folder: str) -> None:
     await work(ctx, call, folder)
 
 
+@pytest.fixture
+def clock() -> ManualClock:
+    return ManualClock()
+
+
+@pytest.fixture
+async def backend(clock: ManualClock):
+    backend = await connect("sqlite:///:memory:", clock=clock)
+    yield backend
+    await backend.close()
+
+
 @pytest.fixture(autouse=True)
 def _no_notices(rig: Rig, monkeypatch) -> None:
     monkeypatch.setattr(rig.stores.worker, "listen", lambda _: asyncio.Event().wait())
@@ -60,6 +77,7 @@ async def end(rig: Rig, run, reason: str) -> None:
         await execution.cancel(ExecutionCancel(execution_id=run, source=source))
     elif reason == "execution_deadline":
         await execution.set_deadline(ExecutionSetDeadline(execution_id=run, deadline_at_ms=1))
+        await run_due(rig.stores)
     else:
         await execution.fail(
             ExecutionFail(execution_id=run, fence=None, source=source, failure_class=FailureClass.PERMANENT)
@@ -81,15 +99,25 @@ async def test_the_task_cleans_up_and_has_the_reason(rig: Rig, tmp_path: Path, t
             await until((tmp_path / "reason").exists)
     assert (tmp_path / "reason").read_text() == reason
     assert reason != "cancelled" or not [line for line in lines if line["log_level"] == "warning"]
+    assert task is apart or [line["reason"] for line in lines if line["event"] == "attempt_dropped"] == [
+        reason
+    ]
 
 
-@pytest.mark.parametrize("call", ["progress", "stream"])
+@pytest.mark.parametrize("call", ["progress", "stream", "flush"])
 @pytest.mark.parametrize("task", [overruns, overruns_for_good])
-async def test_the_store_is_first_to_see_a_timeout(rig: Rig, tmp_path: Path, monkeypatch, task, call) -> None:
-    """The task has the same reason as from its worker's timer, and the log has the failure."""
+async def test_the_store_is_first_to_see_a_timeout(
+    rig: Rig, clock: ManualClock, tmp_path: Path, monkeypatch, task, call
+) -> None:
+    """The task has the same reason as from its worker's timer, and the log has the same line."""
     monkeypatch.setattr(Attempts, "_time_out", lambda *_: None)
     with capture_logs() as lines:
         async with Worker(rig.stores, app, lease_ttl="1h"):
             await rig.submit(task, call=call, folder=str(tmp_path))
-            await until(lambda: any(line.get("category") == "attempt_timeout" for line in lines))
+            await until((tmp_path / "begun").exists)
+            clock.advance(1_000)
+            await run_due(rig.stores)
+            await until((tmp_path / "reason").exists)
     assert (tmp_path / "reason").read_text() == "attempt_timeout"
+    ends = [(line["event"], line.get("category")) for line in lines if line["event"].startswith("attempt_")]
+    assert ends == [("attempt_failed", "attempt_timeout")]

@@ -31,6 +31,7 @@ from flowfabric.contract.states import PublicState, TerminalOutcome
 from flowfabric.contract.transient import TRANSIENT, is_lockout, is_unanswered
 from flowfabric.telemetry import log
 from flowfabric.virtual_time import clock_of
+from flowfabric.worker.errors import ATTEMPT_TIMEOUT
 from flowfabric.worker.instants import LONG_AGO, Instant, read_instant
 
 _LOG: Final = log.get_logger("flowfabric.worker")
@@ -83,6 +84,9 @@ LOST_CODES: Final = frozenset(
 
 CLOCK_WAITS_MAX_MS: Final = 5_000
 """The estimate of the store's clock stands still for a correction up to this. A larger one means that it was set."""
+
+CLOCK_LAG_MAX_MS: Final = 1_000
+"""The estimate of the store's clock is behind by the travel time of an answer."""
 
 _REASON_OF_END: Final = {
     each.value: each.value for each in TerminalOutcome if each is not TerminalOutcome.NONE
@@ -192,6 +196,13 @@ class HeldLease:
             self.lost_reason = reason
             with suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(self.on_lost, reason)
+
+    def reason_for_task(self, reason: str | None) -> str | None:
+        """Return the reason of a stop as the task sees it. The store's timer may see a timeout before the worker's."""
+        if not may_have_timed_out(self.lease, reason):
+            return reason
+        left_ms = (self.lease.attempt_timeout_at_ms or 0) - self.store_now_ms()
+        return ATTEMPT_TIMEOUT if left_ms <= CLOCK_LAG_MAX_MS else reason
 
     def is_lost_by(self, error: FlowFabricError) -> bool:
         """Say whether a refusal means that the lease is gone, and note it then."""

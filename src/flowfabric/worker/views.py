@@ -4,23 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from datetime import timedelta
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 from flowfabric.contract.ids import ExecutionId, Lane
 from flowfabric.contract.states import AttemptType
 from flowfabric.worker.attempt import Attempt, log_fields
 from flowfabric.worker.changed_steps import unique_name, watch_number
-from flowfabric.worker.errors import ATTEMPT_TIMEOUT
 from flowfabric.worker.in_step import is_in_step
-from flowfabric.worker.leases import may_have_timed_out
 from flowfabric.worker.resources import Resources
 from flowfabric.worker.steps import steps_of
 from flowfabric.worker.task_output import TaskLog
 
 Value = TypeVar("Value")
-
-CLOCK_LAG_MAX_MS: Final = 1_000
-"""The estimate of the store's clock is behind by the travel time of an answer."""
 
 
 class View:
@@ -138,11 +133,7 @@ class View:
     @property
     def cancel_reason(self) -> str | None:
         """Why the task should stop, for example `cancelled`, `attempt_timeout`, `lease_expired`, `draining`."""
-        reason, held = self._run.why_cancelled, self._run.held
-        if may_have_timed_out(held.lease, reason):  # the store's timer may end the lease before the worker's
-            left_ms = (held.lease.attempt_timeout_at_ms or 0) - held.store_now_ms()
-            return ATTEMPT_TIMEOUT if left_ms <= CLOCK_LAG_MAX_MS else reason
-        return reason
+        return self._run.held.reason_for_task(self._run.why_cancelled)
 
     @property
     def is_lease_healthy(self) -> bool:
