@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from itertools import pairwise
+from itertools import pairwise, permutations
 
 import pytest
 from msgspec.structs import replace
@@ -33,8 +33,8 @@ def is_full(town: Town) -> bool:
     return town.decide(lambda book: book.standing(QUOTA.standing).running) == 1
 
 
-def revoke(town: Town, run: Run) -> None:
-    release = Release(run.id, run.epoch, runs_until_ms=town.now_ms + STOPS_WITHIN_MS)
+def revoke(town: Town, run: Run, until_ms: int = 0) -> None:
+    release = Release(run.id, run.epoch, runs_until_ms=until_ms or town.now_ms + STOPS_WITHIN_MS)
     town.decide(lambda book: admission.release(book, release))
 
 
@@ -69,7 +69,7 @@ def test_a_revoked_lease_is_not_admitted(town: Town, is_admitted: bool, copies: 
         town.claim(run)
     run.epoch, stopped_at_ms = 1, town.now_ms + STOPS_WITHIN_MS
     for _ in range(copies):
-        revoke(town, run)
+        revoke(town, run, stopped_at_ms)
         town.now_ms += 1_000
     assert town.decide(partial(admission.admit, run=town.request(run))) == admission.Denial()
     assert is_full(town) == is_admitted
@@ -86,6 +86,39 @@ def test_a_check_of_holders_spares_a_task_that_was_revoked_meanwhile(town: Town,
     town.now_ms += after_ms
     town.decide(partial(admission.release_lost, checked=[seen], leases={}))
     assert is_full(town) == (after_ms < STOPS_WITHIN_MS)
+
+
+@pytest.mark.parametrize(
+    "order", [*permutations(["check", "stale check", "revoke", "next lease"])], ids=" ".join
+)
+def test_a_renewed_lease_keeps_its_slot_in_any_order_of_decisions(town: Town, order: tuple[str, ...]) -> None:
+    """The revoke is committed just as the holder is due for a check; its release reaches the book later."""
+    town.claim(run := Run(1, ["a"]))
+    seen = town.decide(lambda book: book.holder(run.id))
+    town.now_ms = seen.check_at_ms
+    until_ms = town.now_ms + STOPS_WITHIN_MS
+    again = partial(admission.admit, run=replace(town.request(run), lease_epoch=2, is_restarted=True))
+    check = partial(admission.release_lost, checked=[seen], leases={})
+    decisions = {
+        "check": check,
+        "stale check": partial(check, leases={run.id: (1, town.now_ms + 9)}),
+        "revoke": lambda book: admission.release(book, Release(run.id, 1, runs_until_ms=until_ms)),
+        "next lease": again,
+    }
+    for name in order:
+        assert (town.decide(decisions[name]) is not None) == (name == "next lease")
+    for town.now_ms in (until_ms - 1, until_ms):
+        town.decide(check)
+        assert is_full(town) == (town.now_ms < until_ms)
+
+
+def test_a_slot_comes_back_if_its_release_never_does(town: Town) -> None:
+    town.claim(run := Run(1, ["a"]))
+    for is_kept in (True, False):
+        seen = town.decide(lambda book: book.holder(run.id))
+        town.now_ms = seen.check_at_ms
+        town.decide(partial(admission.release_lost, checked=[seen], leases={}))
+        assert is_full(town) == is_kept
 
 
 @pytest.mark.parametrize("then", ["revoked", "stopped", "nothing"])

@@ -146,11 +146,9 @@ def admit(book: Book, run: Admit) -> Denial | None:
             return Denial()
         if known.lease_epoch > run.lease_epoch or (known.lease_epoch == run.lease_epoch and known.shares):
             return None
-        # This admission may have overtaken the release that says whether the former task has stopped.
-        may_run_on = run.is_restarted and any(share.runs for share in known.shares.values())
-        if (known.runs_on or may_run_on) and known.check_at_ms > book.now_ms:
-            if not known.runs_on:
-                book.hold(run.execution_id, replace(known, runs_on=True))
+        if run.is_restarted:
+            known = _await_release(book, known)
+        if known.runs_on and known.check_at_ms > book.now_ms:
             return Denial(again_at_ms=min(known.check_at_ms, book.now_ms + limits.STOPPING_LOOKED_AT_MS))
         was_called = any(share.is_called for share in known.shares.values())
         release(book, Release(run.execution_id, run.lease_epoch))
@@ -422,13 +420,13 @@ def release(book: Book, *runs: Release) -> None:
 
 def _keep_for_task(book: Book, run: Release, holder: Holder | None, until_ms: int) -> bool:
     """Keep the entry of a run whose lease was ended from outside; return whether it stays."""
-    if holder is not None and holder.runs_on:
-        return holder.check_at_ms > book.now_ms
     if holder is not None and holder.lease_epoch == run.lease_epoch:
         if holder.shares and until_ms > book.now_ms:
             book.hold(run.execution_id, replace(holder, runs_on=True, check_at_ms=until_ms))
             return True
         return holder.is_over
+    if holder is not None and holder.runs_on:
+        return holder.check_at_ms > book.now_ms
     if run.lease_epoch is None or (holder is not None and holder.lease_epoch > run.lease_epoch):
         return False
     release(book, replace(run, runs_until_ms=None))
@@ -442,6 +440,14 @@ def _keep_for_task(book: Book, run: Release, holder: Holder | None, until_ms: in
     )
     book.hold(run.execution_id, over)
     return True
+
+
+def _await_release(book: Book, holder: Holder) -> Holder:
+    """Keep the shares of an ended lease for a while. Its release may be under way, and says if the task goes on."""
+    if not holder.runs_on and any(share.runs and not share.is_called for share in holder.shares.values()):
+        until_ms = max(holder.check_at_ms, book.now_ms + limits.HOLDERS_CHECKED_WITHIN_MS)
+        book.hold(holder.execution_id, holder := replace(holder, runs_on=True, check_at_ms=until_ms))
+    return holder
 
 
 def release_called(book: Book, execution_ids: Iterable[ExecutionId]) -> None:
@@ -475,8 +481,9 @@ def release_lost(
             # The lease may run by another clock than the book's.
             later_ms = book.now_ms + limits.HOLDERS_CHECKED_WITHIN_MS
             at_ms = expires_at_ms if expires_at_ms > book.now_ms else later_ms
-            book.hold(holder.execution_id, replace(known, check_at_ms=at_ms))
+            book.hold(holder.execution_id, replace(known, check_at_ms=max(at_ms, known.check_at_ms)))
         else:
             # Its lease may have been ended from outside since it was read.
+            _await_release(book, known)
             release(book, Release(holder.execution_id, holder.lease_epoch, spares_task=True))
     book.check_at_ms = min((holder.check_at_ms for holder in book.holders()), default=None)

@@ -179,6 +179,7 @@ async def test_replies_are_lost(world: World) -> None:
             else:
                 raise AssertionError(f"at {at}: the work is never done")
             await world.advance(TTL_MS)
+            await world.advance(limits.HOLDERS_CHECKED_WITHIN_MS)
             await balanced(world)
             assert (await world.budget.describe(budget_id="b")).reserved == {"tokens": 0}
             lost |= process.left < 0
