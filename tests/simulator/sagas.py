@@ -443,8 +443,12 @@ def check_paid_twice(outcome: Any, history: History) -> None:
         ):
             place = note.booking.split()[1]
             before, last[place] = last.get(place, note.booking), note.booking
-            above = {each.info.execution_id for each in outcome.lineage(before.split()[0]) if each is not top}
+            above, above_later = (
+                {each.info.execution_id for each in outcome.lineage(run) if each is not top}
+                for run in (before.split()[0], note.run)
+            )
             is_own = before != note.booking and above.isdisjoint(by_hand | on_their_own)
+            is_own &= above_later.isdisjoint(by_hand)  # an operator may rerun a call that was replaced
             if is_own and tried_at.get(before, math.inf) > note.t:
                 history.violate("a booking is made twice", (before, note), top.info.execution_id)
 
