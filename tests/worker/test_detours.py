@@ -199,6 +199,55 @@ async def test_a_retry_that_moves_the_numbers_of_stored_calls_is_warned_of(ff) -
 
 
 @app.task(retries=3)
+async def fans_out(ctx: Context, how: str, joins: str, failures: list[int], rounds: list[int]) -> list[str]:
+    """Each branch fails outside of steps in its first attempts, some rounds of the event loop after a step."""
+
+    async def one(number: int) -> str:
+        if rounds:
+            await ctx.step(f"read {number}", int)
+            for _ in range(rounds[number]):
+                await asyncio.sleep(0)
+        await work(ctx, "outside", times=failures[number])
+        return await say(ctx, how, str(number))
+
+    branches = [asyncio.ensure_future(one(number)) for number in range(len(failures))]
+    if joins == "collects":
+        await asyncio.gather(*branches, return_exceptions=True)
+    elif joins == "waits":
+        await asyncio.wait(branches)
+    if joins != "raises" and [each for each in branches if each.exception()]:
+        raise RetryableError("some have failed")
+    return await asyncio.gather(*branches)
+
+
+@pytest.mark.parametrize("joins", ["raises", "collects", "waits"])
+@pytest.mark.parametrize("how", ["call", "map", "workflow", "branch"])
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_a_branch_that_has_failed_outside_of_steps_takes_no_other_call(ff, how, joins, seed) -> None:
+    chance = random.Random(f"{how} {joins} {seed}")
+    failures = [*chance.sample([0, 0, 1, chance.choice([0, 1, 2])], 4), 0]
+    rounds = chance.choice([[], chance.choices(range(3), k=5)])
+    assert await finish(ff, fans_out, how, joins, failures, rounds) == ([*"01234"], [])
+    assert sorted(sent) == [*"01234"]
+
+
+@app.task(retries=1)
+async def stamps(ctx: Context, trouble: str) -> list[object]:
+    """The call is made before a failure outside of steps, or after a step's failure that is final."""
+    branches = [ctx.call(notify, f"attempt {ctx.retry_count}"), work(ctx, trouble, times=9)]
+    if trouble != "outside":
+        await asyncio.gather(branches.pop(), return_exceptions=True)
+    first, *_ = await asyncio.gather(*branches, return_exceptions=True)
+    await work(ctx, "outside")
+    return [first]
+
+
+@pytest.mark.parametrize("trouble", ["outside", "step", "limit", "wait"])
+async def test_a_failed_branch_leaves_other_calls_their_numbers(ff, trouble) -> None:
+    assert (await finish(ff, stamps, trouble))[0] == sent == ["attempt 0"]
+
+
+@app.task(retries=3)
 async def batch(ctx: Context, items: list[tuple[str, str, int, bool]], at_once: int) -> list[str | None]:
     errors, slots = [], asyncio.Semaphore(at_once)
 

@@ -23,7 +23,7 @@ from flowfabric.contract.step import NOTE, StepDone
 from flowfabric.contract.transient import suppress_refusal
 from flowfabric.deadlines import cancels_of
 from flowfabric.payloads.files import comparable
-from flowfabric.worker.call_names import usable
+from flowfabric.worker.call_names import Use, usable
 from flowfabric.worker.calls import Members, call
 from flowfabric.worker.changed_calls import check_last_stored, known_call
 from flowfabric.worker.changed_steps import is_stored, known_name, unique_name
@@ -65,7 +65,7 @@ async def call_by_name(
     number, passed = await _take_number(steps, plain, digests)
     numbers = [each + number.removeprefix(plain) for each in (plain, *formerly)]
     name, *former_names = detours.new_names(numbers)
-    use, is_other, used = detours.use(plain, number), False, ""
+    use, is_other, used = detours.use(plain, number, is_call=True), False, ""
     holders = steps.calls.holders.setdefault(plain, {})
     # The task is in no variable: its cancel would keep this frame, and make a reference cycle.
     holders[number] = (asyncio.current_task(), cancels_of(asyncio.current_task()))
@@ -87,8 +87,8 @@ async def call_by_name(
             if (same := _take_up(steps, plain, (name, *former_names), known, digests)) is not None:
                 is_other, known = True, same
         if use is not None:
-            use.digest, use.call = digests()[0], known
-            use.items = _item_digests(members) if plain.startswith(MAP) else ()
+            use.call = known
+            detours.describe(partial(_add_digests, use, digests, members))
         steps.calls.in_use.add(used := known)
         steps.calls.pairs[plain].begin(known, steps.run.branches)
         if passed:
@@ -111,6 +111,11 @@ async def call_by_name(
         raise
     finally:
         del holders[number]
+
+
+def _add_digests(use: Use, digests: Callable[[], list[str]], members: Members) -> None:
+    use.digest = digests()[0]
+    use.items = _item_digests(members) if use.plain.startswith(MAP) else ()
 
 
 async def _take_number(steps: Steps, plain: str, digests: Callable[[], list[str]]) -> tuple[str, list[str]]:

@@ -3,6 +3,9 @@
 The next attempt may take another way from there, so the same number may stand for other work. A failed attempt notes
 the names of its detour. Later attempts find those calls by their arguments, and give other calls a new name.
 
+A branch that fails outside of steps begins a detour for all branches: at the retry it gets further, and takes a number
+before them.
+
 Branches beside undone work count as a detour too: a rerun does that work again, so they take their numbers in another
 order. The undoing's replay notes them, and the rerun copies the notes.
 """
@@ -11,6 +14,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterable, Sequence
+from contextlib import suppress
 from functools import cached_property
 from typing import Final
 
@@ -19,6 +23,7 @@ import msgspec
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.step import NOTE, StepDone
 from flowfabric.worker.attempt import Attempt, handled_error
+from flowfabric.worker.branches import Task
 from flowfabric.worker.call_names import Use
 from flowfabric.worker.journal import DETOUR, Journal
 from flowfabric.worker.replay.sequencer import Sequencer
@@ -61,7 +66,12 @@ class Detours:
         self._sequencer: Final = sequencer
         self._numbers: Final[set[str]] = set()
         self._uses: Final[list[tuple[Use, BaseException | None]]] = []
-        """Since the first error, each with the exception that was being handled."""
+        """Since the first error or call in a branch, each with the exception that was being handled."""
+        self._has_error: bool = False
+        self._settled: int = 0
+        """How many of them came before every failure of a branch that is still to be noted."""
+        self.failed_branches: Final[list[tuple[Task, int]]] = []
+        """Each with the number of uses before its failure."""
         self._forks: Final[dict[str, int]] = {}
         """By the names of failures, timeouts and cancels: the number of uses before."""
         self._in_branches: Final[dict[str, int]] = {}
@@ -89,6 +99,13 @@ class Detours:
         """Note that the handler gets a failure, timeout or cancel, at which a detour may begin."""
         self._forks.setdefault(name, len(self._uses))
 
+    def note_failed(self, branch: Task) -> None:
+        """Note that a branch has raised. Its callback comes a round later, when others may have taken numbers."""
+        self.failed_branches.append((branch, self._settled))
+
+    def _settle(self) -> None:
+        self._settled += 1
+
     def note_request(self, name: str) -> None:
         """Note that an undoing's replay comes to a step or call."""
         if self._run.is_branched:
@@ -99,18 +116,34 @@ class Detours:
         start = min((at for name, at in self._in_branches.items() if name in undone), default=len(self._uses))
         return [use for use, _ in self._uses[start:] if self._last_in_branch.get(use.plain, -1) >= start]
 
-    def use(self, plain: str, number: str) -> Use | None:
-        """Note that the handler takes a numbered name. None before any error: digests take time."""
+    def use(self, plain: str, number: str, *, is_call: bool = False) -> Use | None:
+        """Note that the handler takes a numbered name. None if no detour can have begun."""
         is_first, handled = number not in self._numbers, handled_error()
         self._numbers.add(number)
-        if handled is None and not (self._forks or self._uses or self._in_branches):
+        self._has_error |= handled is not None or bool(self._forks or self._in_branches)
+        if not (self._has_error or (is_call and (self._run.open_branches or self.failed_branches))):
             return None
         if self._run.is_branched:
             self._last_in_branch[plain] = len(self._uses)
         if self._sequencer.is_ending:  # a leftover branch begins nothing, and may get another one's number
             return None
         self._uses.append((use := Use(plain, number, is_first), handled))
+        if self._run.own_task is not None:
+            self._run.loop.call_soon(self._settle)  # in order with the callbacks of branches
         return use
+
+    def describe(self, add_digests: Callable[[], None]) -> None:
+        """Complete the latest use if it may be on a detour. Digests would slow each replay of a fan-out."""
+
+        def after_callbacks() -> None:
+            if self.failed_branches:
+                with suppress(Exception):  # the call raises it, too
+                    add_digests()
+
+        if self._has_error or self.failed_branches:
+            add_digests()
+        else:
+            self._run.loop.call_soon(after_callbacks)
 
     def new_names(self, numbers: Sequence[str]) -> Sequence[str]:
         """Return a call's numbered name and its former ones, marked if a detour has used any of them."""
@@ -146,11 +179,15 @@ class Detours:
                 group.clear()
 
     def notes(
-        self, epoch: int, forgotten: Iterable[str], errors: Sequence[BaseException | None]
+        self,
+        epoch: int,
+        forgotten: Iterable[str],
+        errors: Sequence[BaseException | None],
+        starts: Sequence[int],
     ) -> list[StepDone]:
-        """Return the entries for the detour that began at a forgotten name, or in handling one of the errors."""
+        """Return the entries for the detour that began at a forgotten name, in handling an error, or at a position."""
         ids = {id(each) for each in errors if each is not None}
-        starts = [self._forks[name] for name in forgotten if name in self._forks]
+        starts = [*starts, *(self._forks[name] for name in forgotten if name in self._forks)]
         starts += [at for at, (_, handled) in enumerate(self._uses) if id(handled) in ids]
         return self.encode(
             f"{DETOUR}{epoch}", [use for use, _ in self._uses[min(starts) :]] if starts else []

@@ -15,7 +15,7 @@ from flowfabric.contract.step import StepDone
 from flowfabric.deadlines import drop_error
 from flowfabric.worker.answers import SignalTimeout
 from flowfabric.worker.attempt import Attempt, handled_error
-from flowfabric.worker.errors import parts_of
+from flowfabric.worker.errors import PauseRequested, parts_of
 from flowfabric.worker.journal import Journal, StoredJournal
 from flowfabric.worker.raised import failure_behind
 from flowfabric.worker.replay.detours import Detours
@@ -184,7 +184,9 @@ class Failures:
             again.update(find_more(again))
         # The handler sees only the last try of a step, and the cancels of its tries.
         unseen = {part for group in self.together.values() for part in group[:-1] if not is_given_up(part)}
-        notes = self.detours.notes(self._run.lease.lease_epoch, again - unseen, [*errors, error.__context__])
+        starts = [at for branch, at in self.detours.failed_branches if _has_failed_outside_steps(branch)]
+        epoch = self._run.lease.lease_epoch
+        notes = self.detours.notes(epoch, again - unseen, [*errors, error.__context__], starts)
         again -= {each.name for each in self._unsaved if not self._journal.had(each.name)}
         if again or notes or self._cleanups:
             await self._journal.forget_failures(again, self._cleanups, notes)
@@ -228,6 +230,13 @@ def is_retrieved(task: asyncio.Task[Any] | None) -> bool:
     warning "exception was never retrieved". Without the attribute a failure counts as handled, so no decision changes.
     """
     return not getattr(task, "_log_traceback", False)
+
+
+def _has_failed_outside_steps(branch: asyncio.Task[Any]) -> bool:
+    """Say whether a branch may have raised an error that no later start repeats. An unread one keeps its warning."""
+    error = branch.exception() if is_retrieved(branch) else None
+    stored = StepFailed | SignalTimeout | TooLateAgain | asyncio.CancelledError | PauseRequested
+    return error is None or not any(isinstance(each, stored) for each in _errors_in(error))
 
 
 def is_of_steps(error: BaseException) -> bool:

@@ -21,6 +21,7 @@ from flowfabric.worker.branches import INTERCEPTED
 from flowfabric.worker.held_calls import note_branch
 from flowfabric.worker.in_step import is_in_step
 from flowfabric.worker.replay.cancel_scopes import expire, is_of_scopes, sets_deadline
+from flowfabric.worker.replay.failures import is_retrieved
 from flowfabric.worker.replay.outside_steps import is_out_of_time, is_own_code
 from flowfabric.worker.replay.timers import find_setter, site_of
 from flowfabric.worker.steps import steps_of
@@ -76,8 +77,10 @@ def _create_task(
     return task
 
 
-def _has_ended(run: Attempt, _: object) -> None:
+def _has_ended(run: Attempt, branch: asyncio.Task[Any]) -> None:
     run.open_branches -= 1
+    if not is_retrieved(branch) and not run.ended:  # this is its first callback
+        steps_of(run).failures.detours.note_failed(branch)
 
 
 def _read_clock(loop: asyncio.AbstractEventLoop, clock: Callable[[], float]) -> float:
