@@ -93,13 +93,19 @@ class Branching:
         beside = {"do": "step", "name": f"{item['name']}.beside", "seconds": item["timeout"] + 1}
         busy = self._start(beside)
         try:
+            return [await self._limited(item, inner, others[0] if others else inner), await busy]
+        except Exception:
+            self.note("leaves_behind")
+            raise
+
+    async def _limited(self, item: Item, inner: Item, other: Item) -> Any:
+        try:
             async with asyncio.timeout(item["timeout"]):
-                value = ["in time", await self.do(inner)]
+                return ["in time", await self.do(inner)]
         except TimeoutError:
             if "pause" in item:
                 await self.do({"do": "sleep", "name": f"{item['name']}.pause", "seconds": item["pause"]})
-            value = ["again", await self.do(others[0] if others else inner)]
-        return [value, await busy]
+            return ["again", await self.do(other)]
 
     async def do_collect(self, item: Item) -> Any:
         """Let all branches end, one at a time if `in_turn`, and go on whatever has failed, unless it `raises`."""

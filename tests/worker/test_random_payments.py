@@ -1,6 +1,6 @@
-"""Nothing cancels a step here, so each is paid for once: over failures, reruns, waits and pauses in other branches.
+"""Each step is paid for once: over failures, reruns, waits and pauses in other branches.
 
-The simulator excuses every step inside of a race or time limit. Here no such limit passes.
+The simulator excuses every step inside of a race or time limit. Here a limit never passes, or in any case.
 `FLOWFABRIC_PAYMENT_SEEDS` sets the number of seeds.
 """
 
@@ -24,6 +24,7 @@ NEVER_S = 1e6
 app = App("payments")
 paid: Counter[str] = Counter()
 tried: set[str] = set()
+retried: set[str] = set()
 waiting: dict[str, str] = {}
 """The runs of unanswered waits, by their names."""
 
@@ -32,6 +33,7 @@ Plan = list
 STEPS = ("step", "step", "step", "step", "retried", "reserving")
 WAITS = ("sleep", "signal", "inbox", "delay")
 AROUND = ("timeout", "shield", "reserve", "outer", "outer_retried")
+CUTS = ("cut", "cut_in_group", "cancelled")
 RACES = ("first_or_late", "first_or_signal")
 TOGETHER = ("series", "gather", "collect", "as_completed")
 GROUPS = ("group", "anyio_group")
@@ -39,7 +41,7 @@ GROUPS = ("group", "anyio_group")
 
 @pytest.fixture
 def flowfabric_app() -> App:
-    for each in (paid, tried, waiting):
+    for each in (paid, tried, retried, waiting):
         each.clear()
     return app
 
@@ -112,6 +114,38 @@ class Player:
                 await self.pay()
 
         await self.ctx.step(self.name, reserve_and_pay)
+
+    async def count(self) -> None:
+        paid[self.name] += 1
+
+    async def _hang(self) -> None:
+        await self.count()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(self.seconds % 2)  # sleeps: by virtual time
+
+    async def cut(self) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self.seconds + 0.5):
+                await self.ctx.step(self.name, self._hang)
+
+    async def cut_in_group(self) -> None:
+        with anyio.move_on_after(self.seconds + 0.5):
+            async with anyio.create_task_group() as group:
+                group.start_soon(self.ctx.step, self.name, self._hang)
+
+    async def cancelled(self) -> None:
+        step = asyncio.ensure_future(self.ctx.step(self.name, self._hang))
+        await asyncio.wait([step], timeout=self.seconds + 0.5)
+        step.cancel()
+        await asyncio.wait([step])
+
+    async def held_up(self) -> None:
+        """A pause may outlast this limit, and the steps do not."""
+        async with asyncio.timeout(self.seconds + 0.7):
+            await self.ctx.step(f"{self.name} before", asyncio.sleep, self.seconds)
+            await self.ctx.step(self.name, self.count)
 
     async def sleep(self) -> None:
         await self.ctx.sleep(self.name, self.seconds + 1)
@@ -190,6 +224,8 @@ class Player:
 
 @app.task(retries=30, backoff="1s", budget="tokens")
 async def pays(ctx: Context, plan: Plan, name: str) -> Any:
+    if ctx.retry_count:
+        retried.add(name)
     return await Player(ctx, plan, name).play()
 
 
@@ -237,3 +273,13 @@ async def test_a_branch_that_a_failure_stops_cuts_no_step(ff, plan) -> None:
 @pytest.mark.parametrize("group", GROUPS)
 async def test_a_pause_inside_of_a_step_cuts_no_inner_one(ff, group, paused) -> None:
     await check(ff, ["outer", 0, [group, 0, LONG, paused]], 3, random.Random(0))
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+async def test_a_step_that_is_cut_off_in_a_pause_does_not_begin_again(ff, seed) -> None:
+    chance = random.Random(seed)
+    pause = ["series", 0, ["step", chance.choice([0, 1, 2])], [chance.choice(["delay", "reserving"]), 1]]
+    branches = [[way, chance.choice([1, 2, 5])] for way in chance.choices([*CUTS, "step"], k=3)]
+    branches += [pause, ["series", 0, ["held_up", chance.choice([1, 3])]]]
+    await check(ff, [chance.choice(["gather", *GROUPS]), 0, *chance.sample(branches, 5)], 3, chance)
+    assert not retried

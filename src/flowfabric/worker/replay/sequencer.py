@@ -21,6 +21,7 @@ from flowfabric.deadlines import cancels_of
 from flowfabric.worker.branches import start_aside
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.leases import DRAINING
+from flowfabric.worker.replay.in_pause import InPause
 from flowfabric.worker.replay.timers import Site, Timer, TimerId, Timers, entry_of, timers_in
 from flowfabric.worker.replay.turns import (
     NEW,
@@ -89,6 +90,7 @@ class Sequencer:
         self._calls: list[asyncio.Future[None]] = []
         """Their returns in a concurrent handler, in the order of their beginning."""
         self.timers: Final = Timers()
+        self.in_pause: Final = InPause(steps)
         self._stored_timers: dict[TimerId, tuple[Turn, str]] = {}
         self._due: deque[Timer] = deque()
         self._idle_s: float = 0.0
@@ -329,7 +331,7 @@ class Sequencer:
 
     def _fall_due(self, timer: Timer) -> None:
         if self.is_ending:
-            timer.fire()
+            self.in_pause.fire(timer, is_stored=timer.id in self._stored_timers)
         elif timer.id not in self._stored_timers and self._run.handover is None:
             is_alone = not self._steps.running and all(each is timer for each in self.timers.find_set())
             if timer.site.is_sleep and timer.task is self._run.own_task and is_alone:
@@ -418,9 +420,7 @@ class Sequencer:
         try:
             while self._has_work:
                 if self._due and not self._is_loaded:
-                    await asyncio.gather(
-                        self.load(), return_exceptions=True
-                    )  # the first step raises an error
+                    await asyncio.gather(self.load(), return_exceptions=True)  # a step raises its error
                 if self._notes:
                     await self._store_notes()
                 elif not self._has_turns:
@@ -539,7 +539,7 @@ class Sequencer:
     async def _write(self, batch: list[Write]) -> list[asyncio.Future[None]]:
         """Store entries in one call, after the expired timers. Return their waiters, or pass them the error."""
         steps = [step for step, _ in batch if step is not None]
-        if self.expired:
+        if written := len(self.expired):
             name = f"{self._run.lease.lease_epoch}.{next(self._tickets)}"
             entry = entry_of(name, self.expired, counts_passed=self._journal.counts_passed_limits)
             self.causes += [(timer, entry.name) for timer in self.expired]
@@ -558,7 +558,7 @@ class Sequencer:
                 raise
             return []
         finally:
-            self.expired.clear()
+            del self.expired[:written]
         return [stored for _, stored in batch]
 
     @property

@@ -1,0 +1,56 @@
+"""Timers and cancels while a pause waits for the steps that run.
+
+The pause holds branches up, so their time limits stand still, and sleeps are not stored. A limit above a running step
+holds. A step that the handler cuts off is given up as at any other time, with the timers that have just expired.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.worker.branches import ROUNDS_BEFORE_PAUSE, with_creators
+from flowfabric.worker.replay.timers import Timer
+
+if TYPE_CHECKING:
+    from flowfabric.worker.steps import Steps
+
+
+class InPause:
+    """The end of one start of a handler. Belongs to the worker's event loop."""
+
+    def __init__(self, steps: Steps) -> None:
+        self._steps: Final = steps
+        self._expired: Final[list[Timer]] = []
+        """Timers that may still cut a step off."""
+        self._rounds: int = 0
+
+    def fire(self, timer: Timer, *, is_stored: bool) -> None:
+        """Fire a timer without a turn, unless it stands still."""
+        steps = self._steps
+        if timer.is_set and not is_stored and steps.running and not steps.sequencer.is_stopping:
+            is_limit = timer.task is not None and not timer.site.is_sleep
+            if is_limit and timer.task not in with_creators(steps.run.branches, steps.tasks.values()):
+                return
+            self._expired.append(timer)
+            is_counting, self._rounds = bool(self._rounds), ROUNDS_BEFORE_PAUSE
+            if not is_counting:
+                self._count_down()
+        timer.fire()
+
+    def _count_down(self) -> None:
+        self._rounds -= 1
+        if self._rounds:
+            self._steps.run.loop.call_soon(self._count_down)
+        elif not any(task.cancelling() for task in self._steps.tasks.values()):  # else one cleans up
+            self._expired.clear()
+
+    def gives_up(self, name: str, error: BaseException) -> bool:
+        """Say whether an error has cut off a step that had begun. Its timers are stored with the next entry then."""
+        steps = self._steps
+        is_cut = isinstance(error, asyncio.CancelledError) and name in steps.cleanups.cancels_before
+        if not is_cut or steps.sequencer.is_stopping:
+            return False
+        steps.sequencer.expired += self._expired
+        self._expired.clear()
+        return True
