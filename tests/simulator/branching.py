@@ -91,7 +91,7 @@ class Branching:
         if self.is_plain:
             return await self.do(inner)
         beside = {"do": "step", "name": f"{item['name']}.beside", "seconds": item["timeout"] + 1}
-        busy = self._start(beside)
+        busy = self._start(beside | {key: item[key] for key in item.keys() & {"may_be_cut"}})
         try:
             return [await self._limited(item, inner, others[0] if others else inner), await busy]
         except Exception:

@@ -39,7 +39,7 @@ def draw_run(drawer: Drawer, run: str) -> list[Event]:
     together = chance.choice(["gather", "gather", "group", "collect"])
     if chance.random() < 0.3:
         items = chance.choice(branches)["items"]
-        items.insert(chance.randrange(len(items)), {"do": "fail", "name": "failp", "times": 1})
+        items.insert(chance.randrange(len(items)), {"do": "fail", "name": "failp", "times": 1, "once": 1})
     plan = [
         without_numbers_beside_errors({"do": together, "name": f"{together}p", "items": branches}),
         {"do": "sleep", "name": "sleep", "seconds": 1},

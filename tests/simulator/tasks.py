@@ -540,7 +540,7 @@ class Interpreter(Cooperating):
     async def do_fail(self, item: Item) -> None:
         if "times" not in item:
             raise PermanentError("it cannot be done")
-        if self.ctx.retry_count < item["times"]:
+        if (self.ctx.attempt_index if "once" in item else self.ctx.retry_count) < item["times"]:
             if not self.is_plain and asyncio.current_task() is not self.ctx._run.own_task:
                 self.note("fails")
             raise ConnectionError("not yet")

@@ -232,6 +232,36 @@ async def test_a_branch_that_has_failed_outside_of_steps_takes_no_other_call(ff,
 
 
 @app.task(retries=1)
+async def fails_at_a_replay(ctx: Context, collects: bool) -> list[str]:
+    async def one(text: str) -> str:
+        if text == "a" and ctx.is_resumed and not ctx.retry_count:
+            raise ConnectionError("outside of steps")
+        return await ctx.call(notify, text)
+
+    found = await asyncio.gather(*map(one, "abc"), return_exceptions=collects)
+    if isinstance(found[0], Exception):
+        raise found[0]
+    return found
+
+
+@pytest.mark.parametrize("collects", [False, True])
+async def test_a_branch_that_fails_at_a_later_start_leaves_the_retry_its_numbers(ff, collects) -> None:
+    assert (await finish(ff, fails_at_a_replay, collects))[0] == sorted(sent) == [*"abc"]
+
+
+@app.task
+async def goes_on(ctx: Context) -> None:
+    call = say(ctx, "call", str(next(starts)))
+    await asyncio.gather(work(ctx, "outside"), call, return_exceptions=True)
+    await ctx.sleep("rest", 1)
+
+
+async def test_a_call_beside_a_failed_branch_keeps_its_number_in_its_attempt(ff) -> None:
+    await finish(ff, goes_on)
+    assert len(sent) == 1
+
+
+@app.task(retries=1)
 async def stamps(ctx: Context, trouble: str) -> list[object]:
     """The call is made before a failure outside of steps, or after a step's failure that is final."""
     branches = [ctx.call(notify, f"attempt {ctx.retry_count}"), work(ctx, trouble, times=9)]

@@ -65,7 +65,7 @@ async def call_by_name(
     number, passed = await _take_number(steps, plain, digests)
     numbers = [each + number.removeprefix(plain) for each in (plain, *formerly)]
     name, *former_names = detours.new_names(numbers)
-    use, is_other, used = detours.use(plain, number, is_call=True), False, ""
+    use, is_other, used = detours.use(plain, number), False, ""
     holders = steps.calls.holders.setdefault(plain, {})
     # The task is in no variable: its cancel would keep this frame, and make a reference cycle.
     holders[number] = (asyncio.current_task(), cancels_of(asyncio.current_task()))
@@ -87,8 +87,10 @@ async def call_by_name(
             if (same := _take_up(steps, plain, (name, *former_names), known, digests)) is not None:
                 is_other, known = True, same
         if use is not None:
-            use.call = known
-            detours.describe(partial(_add_digests, use, digests, members))
+            _describe(use, known, digests, members)
+        steps.failed_branches.note_call(
+            known, partial(_describe, Use(plain, number, True), known, digests, members)
+        )
         steps.calls.in_use.add(used := known)
         steps.calls.pairs[plain].begin(known, steps.run.branches)
         if passed:
@@ -113,9 +115,10 @@ async def call_by_name(
         del holders[number]
 
 
-def _add_digests(use: Use, digests: Callable[[], list[str]], members: Members) -> None:
-    use.digest = digests()[0]
+def _describe(use: Use, name: str, digests: Callable[[], list[str]], members: Members) -> Use:
+    use.digest, use.call = digests()[0], name
     use.items = _item_digests(members) if use.plain.startswith(MAP) else ()
+    return use
 
 
 async def _take_number(steps: Steps, plain: str, digests: Callable[[], list[str]]) -> tuple[str, list[str]]:

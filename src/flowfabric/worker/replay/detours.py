@@ -3,9 +3,6 @@
 The next attempt may take another way from there, so the same number may stand for other work. A failed attempt notes
 the names of its detour. Later attempts find those calls by their arguments, and give other calls a new name.
 
-A branch that fails outside of steps begins a detour for all branches: at the retry it gets further, and takes a number
-before them.
-
 Branches beside undone work count as a detour too: a rerun does that work again, so they take their numbers in another
 order. The undoing's replay notes them, and the rerun copies the notes.
 """
@@ -14,7 +11,6 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterable, Sequence
-from contextlib import suppress
 from functools import cached_property
 from typing import Final
 
@@ -23,7 +19,6 @@ import msgspec
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.step import NOTE, StepDone
 from flowfabric.worker.attempt import Attempt, handled_error
-from flowfabric.worker.branches import Task
 from flowfabric.worker.call_names import Use
 from flowfabric.worker.journal import DETOUR, Journal
 from flowfabric.worker.replay.sequencer import Sequencer
@@ -32,12 +27,14 @@ NOTE_BYTES: Final = 256 * 1024
 """A further entry begins after so many."""
 DETOURS_MAX: Final = 16
 """Of one plain name: how many the handler comes to with one of them."""
+BESIDE_FAILURE: Final = f"{DETOUR}branches "
+"""Begins the notes of `failed_branches`."""
 
 
 class _Earlier:
     """The detours of earlier attempts."""
 
-    def __init__(self, journal: Journal) -> None:
+    def __init__(self, journal: Journal, attempt_index: int) -> None:
         self.times: Final = Counter[str]()
         """How many detours have used each number."""
         self.ahead: Final = defaultdict[str, list[list[Use]]](list)
@@ -46,6 +43,8 @@ class _Earlier:
         groups = defaultdict[tuple[str, str], list[Use]](list)
         by_plain = defaultdict[str, list[list[Use]]](list)
         for entry in journal.kept.detours if journal.kept is not None else ():
+            if entry.name.startswith(BESIDE_FAILURE) and entry.attempt_index >= attempt_index:
+                continue  # else a call whose arguments vary would be made anew at each start
             for use in msgspec.json.decode(entry.payload.data, type=list[Use]):
                 group = groups[entry.name.rpartition(".")[0], use.plain]
                 if not group:
@@ -66,12 +65,7 @@ class Detours:
         self._sequencer: Final = sequencer
         self._numbers: Final[set[str]] = set()
         self._uses: Final[list[tuple[Use, BaseException | None]]] = []
-        """Since the first error or call in a branch, each with the exception that was being handled."""
-        self._has_error: bool = False
-        self._settled: int = 0
-        """How many of them came before every failure of a branch that is still to be noted."""
-        self.failed_branches: Final[list[tuple[Task, int]]] = []
-        """Each with the number of uses before its failure."""
+        """Since the first error, each with the exception that was being handled."""
         self._forks: Final[dict[str, int]] = {}
         """By the names of failures, timeouts and cancels: the number of uses before."""
         self._in_branches: Final[dict[str, int]] = {}
@@ -85,7 +79,7 @@ class Detours:
 
     @cached_property
     def _earlier(self) -> _Earlier:
-        return _Earlier(self._journal)
+        return _Earlier(self._journal, self._run.lease.attempt_index)
 
     def __contains__(self, number: object) -> bool:
         """Say whether the detour of an earlier attempt has used a numbered name."""
@@ -99,13 +93,6 @@ class Detours:
         """Note that the handler gets a failure, timeout or cancel, at which a detour may begin."""
         self._forks.setdefault(name, len(self._uses))
 
-    def note_failed(self, branch: Task) -> None:
-        """Note that a branch has raised. Its callback comes a round later, when others may have taken numbers."""
-        self.failed_branches.append((branch, self._settled))
-
-    def _settle(self) -> None:
-        self._settled += 1
-
     def note_request(self, name: str) -> None:
         """Note that an undoing's replay comes to a step or call."""
         if self._run.is_branched:
@@ -116,34 +103,18 @@ class Detours:
         start = min((at for name, at in self._in_branches.items() if name in undone), default=len(self._uses))
         return [use for use, _ in self._uses[start:] if self._last_in_branch.get(use.plain, -1) >= start]
 
-    def use(self, plain: str, number: str, *, is_call: bool = False) -> Use | None:
-        """Note that the handler takes a numbered name. None if no detour can have begun."""
+    def use(self, plain: str, number: str) -> Use | None:
+        """Note that the handler takes a numbered name. None before any error: digests take time."""
         is_first, handled = number not in self._numbers, handled_error()
         self._numbers.add(number)
-        self._has_error |= handled is not None or bool(self._forks or self._in_branches)
-        if not (self._has_error or (is_call and (self._run.open_branches or self.failed_branches))):
+        if handled is None and not (self._forks or self._uses or self._in_branches):
             return None
         if self._run.is_branched:
             self._last_in_branch[plain] = len(self._uses)
         if self._sequencer.is_ending:  # a leftover branch begins nothing, and may get another one's number
             return None
         self._uses.append((use := Use(plain, number, is_first), handled))
-        if self._run.own_task is not None:
-            self._run.loop.call_soon(self._settle)  # in order with the callbacks of branches
         return use
-
-    def describe(self, add_digests: Callable[[], None]) -> None:
-        """Complete the latest use if it may be on a detour. Digests would slow each replay of a fan-out."""
-
-        def after_callbacks() -> None:
-            if self.failed_branches:
-                with suppress(Exception):  # the call raises it, too
-                    add_digests()
-
-        if self._has_error or self.failed_branches:
-            add_digests()
-        else:
-            self._run.loop.call_soon(after_callbacks)
 
     def new_names(self, numbers: Sequence[str]) -> Sequence[str]:
         """Return a call's numbered name and its former ones, marked if a detour has used any of them."""
@@ -179,15 +150,11 @@ class Detours:
                 group.clear()
 
     def notes(
-        self,
-        epoch: int,
-        forgotten: Iterable[str],
-        errors: Sequence[BaseException | None],
-        starts: Sequence[int],
+        self, epoch: int, forgotten: Iterable[str], errors: Sequence[BaseException | None]
     ) -> list[StepDone]:
-        """Return the entries for the detour that began at a forgotten name, in handling an error, or at a position."""
+        """Return the entries for the detour that began at a forgotten name, or in handling one of the errors."""
         ids = {id(each) for each in errors if each is not None}
-        starts = [*starts, *(self._forks[name] for name in forgotten if name in self._forks)]
+        starts = [self._forks[name] for name in forgotten if name in self._forks]
         starts += [at for at, (_, handled) in enumerate(self._uses) if id(handled) in ids]
         return self.encode(
             f"{DETOUR}{epoch}", [use for use, _ in self._uses[min(starts) :]] if starts else []

@@ -15,7 +15,7 @@ from flowfabric.contract.step import StepDone
 from flowfabric.deadlines import drop_error
 from flowfabric.worker.answers import SignalTimeout
 from flowfabric.worker.attempt import Attempt, handled_error
-from flowfabric.worker.errors import PauseRequested, parts_of
+from flowfabric.worker.errors import parts_of
 from flowfabric.worker.journal import Journal, StoredJournal
 from flowfabric.worker.raised import failure_behind
 from flowfabric.worker.replay.detours import Detours
@@ -176,7 +176,7 @@ class Failures:
         if self._saving is not None:  # else it would be stored after it was forgotten
             await asyncio.wait((self._saving,))
         names = self._find_unanswered() + self._sequencer.open_entries
-        names += self._names_behind(errors := _errors_in(error))
+        names += self._names_behind(errors := errors_in(error))
         recovered = self._journal.recovered.intersection(self.together)
         groups = (self.together.get(name, (name,)) for name in names)
         again = {part for group in groups if group[0] not in recovered for part in group}
@@ -184,9 +184,7 @@ class Failures:
             again.update(find_more(again))
         # The handler sees only the last try of a step, and the cancels of its tries.
         unseen = {part for group in self.together.values() for part in group[:-1] if not is_given_up(part)}
-        starts = [at for branch, at in self.detours.failed_branches if _has_failed_outside_steps(branch)]
-        epoch = self._run.lease.lease_epoch
-        notes = self.detours.notes(epoch, again - unseen, [*errors, error.__context__], starts)
+        notes = self.detours.notes(self._run.lease.lease_epoch, again - unseen, [*errors, error.__context__])
         again -= {each.name for each in self._unsaved if not self._journal.had(each.name)}
         if again or notes or self._cleanups:
             await self._journal.forget_failures(again, self._cleanups, notes)
@@ -232,20 +230,13 @@ def is_retrieved(task: asyncio.Task[Any] | None) -> bool:
     return not getattr(task, "_log_traceback", False)
 
 
-def _has_failed_outside_steps(branch: asyncio.Task[Any]) -> bool:
-    """Say whether a branch may have raised an error that no later start repeats. An unread one keeps its warning."""
-    error = branch.exception() if is_retrieved(branch) else None
-    stored = StepFailed | SignalTimeout | TooLateAgain | asyncio.CancelledError | PauseRequested
-    return error is None or not any(isinstance(each, stored) for each in _errors_in(error))
-
-
 def is_of_steps(error: BaseException) -> bool:
     """Say whether an error, or each one of a group, is the failure of a step."""
     parts = parts_of(error)
     return all(map(is_of_steps, parts)) if parts else isinstance(failure_behind(error) or error, StepFailed)
 
 
-def _errors_in(error: BaseException) -> list[BaseException]:
+def errors_in(error: BaseException) -> list[BaseException]:
     """Return an error with its parts and causes."""
     found: list[BaseException] = [error]
     seen: dict[int, BaseException] = {}

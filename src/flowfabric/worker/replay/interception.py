@@ -80,7 +80,7 @@ def _create_task(
 def _has_ended(run: Attempt, branch: asyncio.Task[Any]) -> None:
     run.open_branches -= 1
     if not is_retrieved(branch) and not run.ended:  # this is its first callback
-        steps_of(run).failures.detours.note_failed(branch)
+        steps_of(run).failed_branches.add(branch)
 
 
 def _read_clock(loop: asyncio.AbstractEventLoop, clock: Callable[[], float]) -> float:

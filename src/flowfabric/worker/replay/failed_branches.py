@@ -1,0 +1,75 @@
+"""Calls beside a branch that has failed outside of steps. At a retry it gets further, and takes a number before them.
+
+So they are noted as a detour, which holds from the next attempt on. Only the start that makes a call notes it: if the
+failure comes at a later start alone, the numbers of that start are the wrong ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cached_property
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.contract.relations import called_by
+from flowfabric.worker.answers import SignalTimeout
+from flowfabric.worker.branches import Task
+from flowfabric.worker.call_names import Use
+from flowfabric.worker.errors import PauseRequested, PermanentError
+from flowfabric.worker.leases import DRAINING
+from flowfabric.worker.replay.detours import BESIDE_FAILURE
+from flowfabric.worker.replay.failures import errors_in, is_retrieved
+from flowfabric.worker.step_records import StepFailed, TooLateAgain
+
+if TYPE_CHECKING:
+    from flowfabric.worker.steps import Steps
+
+
+class FailedBranches:
+    """The failed branches of one start of a handler. Belongs to the worker's event loop."""
+
+    def __init__(self, steps: Steps) -> None:
+        self._steps: Final = steps
+        self._branches: Final[list[Task]] = []
+        self._calls: Final[list[tuple[Use, int]]] = []
+        """Each with the number of branches that had failed before."""
+
+    def add(self, branch: Task) -> None:
+        """Note that a branch has raised."""
+        self._branches.append(branch)
+
+    def note_call(self, name: str, describe: Callable[[], Use]) -> None:
+        """Note a numbered call, after the callbacks of the branches that have ended by now."""
+        if self._branches or self._steps.run.open_branches:
+            self._steps.run.loop.call_soon(self._note, name, describe)
+
+    def _note(self, name: str, describe: Callable[[], Use]) -> None:
+        if self._branches and not (self._steps.journal.had(name) or name in self._made_before):
+            with suppress(Exception):  # of its arguments: the call raises it, too
+                self._calls.append((describe(), len(self._branches)))
+
+    @cached_property
+    def _made_before(self) -> set[str | None]:
+        kept = self._steps.journal.kept
+        return {*map(called_by, kept.waitpoints)} if kept is not None else set()
+
+    async def store(self, error: BaseException | None) -> None:
+        """Store the notes at the end of a start, if another one may follow; `error` is the handler's."""
+        steps = self._steps
+        goes_on = error is not None or steps.run.pause is not None or steps.run.why_cancelled == DRAINING
+        if not self._calls or not goes_on or steps.anew is not None:
+            return
+        outside = (at for at, branch in enumerate(self._branches) if _has_failed_outside_steps(branch))
+        first = next(outside, len(self._branches))
+        uses = [use for use, failed in self._calls if failed > first]
+        if notes := steps.failures.detours.encode(f"{BESIDE_FAILURE}{steps.run.lease.lease_epoch}", uses):
+            with suppress(PermanentError):  # the journal is full
+                await steps.journal.store(notes)
+
+
+def _has_failed_outside_steps(branch: Task) -> bool:
+    """Say whether a branch may have raised an error that no later start repeats. An unread one keeps its warning."""
+    error = branch.exception() if is_retrieved(branch) else None
+    stored = StepFailed | SignalTimeout | TooLateAgain | asyncio.CancelledError | PauseRequested
+    return error is None or not any(isinstance(each, stored) for each in errors_in(error))
