@@ -190,9 +190,18 @@ class Outcome:
         return is_known and run.count_reruns(first) == run.count_reruns(second)
 
     def knows_its_steps(self, run: str) -> bool:
-        """Whether no failover has lost steps of a run, and it has not met old code, which lacks their new names."""
+        """Whether a run has lost no entries, and has not met old code, which lacks their new names."""
         versions = [note.version for note in self._history.notes["start"] if note.run == run]
-        return versions == sorted(versions) and not self.may_be_forgotten(run)
+        return (
+            versions == sorted(versions) and not self.may_be_forgotten(run) and not self.may_swap_calls(run)
+        )
+
+    def may_swap_calls(self, run: str) -> bool:
+        """Whether a start has lost its lease after a branch failed outside of steps, before it could note its calls."""
+        failed = {note.epoch for note in self._history.notes["fails"] if note.run == run}
+        calls = (each for each in self._history.requested("flow.call") if each.execution_id == run)
+        failed &= {each.fence.lease_epoch for each in calls} if failed else set()
+        return bool(failed) and (run not in self.runs or not failed.isdisjoint(self.runs[run].lost_epochs))
 
     def lineage(self, run: str | None) -> Iterator[Run]:
         """Yield a run and those above it, as far as they are kept."""

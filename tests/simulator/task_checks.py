@@ -303,7 +303,8 @@ def check_answers(outcome: Outcome, history: History) -> None:
 def check_numbered_steps(outcome: Outcome, history: History) -> None:
     """A step that `ctx.unique_name` has named returns its own result."""
     for note in history.notes["swapped"]:
-        is_warned = (outcome.was_rerun(note.run) or history.counts[note.run, "note holds"]) and any(
+        may_detour = history.counts[note.run, "note holds"] or history.counts[note.run, "note tidies"]
+        is_warned = (outcome.was_rerun(note.run) or may_detour) and any(
             note.run in line and "got its number" in line for line in history.warnings
         )
         if outcome.knows_its_steps(note.run) and not is_warned and not has_changed(history, note.run):

@@ -47,7 +47,8 @@ def check_warnings(outcome: Outcome, history: History) -> None:
         is_left = "had not ended when" in found[1] and history.counts[found[2], "note leaves_behind"]
         is_racy = " came before " in found[1] and history.counts[found[2], "note has_threads"]
         may_detour = any(
-            history.counts[found[2], f"note {each}"] for each in ("holds", "limits", "drops_a_failure")
+            history.counts[found[2], f"note {each}"]
+            for each in ("holds", "limits", "drops_a_failure", "tidies")
         )
         is_racy = is_racy or ("got its number after" in found[1] and may_detour)
         if not (is_idle or is_limited or is_left or is_racy) and not _is_left_by_gather(

@@ -250,6 +250,55 @@ async def test_a_branch_that_fails_at_a_later_start_leaves_the_retry_its_numbers
 
 
 @app.task
+async def slowly(ctx: Context, text: str) -> None:
+    await ctx.step("send", sent.append, text)
+    await ctx.sleep("long", 5)
+
+
+@app.task(retries=1)
+async def gives_up(ctx: Context, collects: bool) -> None:
+    """The second call takes the number of the first one: after the failure, or even after the handler's end."""
+
+    async def impatient() -> None:
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(ctx.call(slowly, "first"), 1)
+        await ctx.call(slowly, "second")
+
+    async def late() -> None:
+        await ctx.step("little", asyncio.sleep, 0.5)
+        await work(ctx, "outside")
+
+    busy = ctx.step("busy", asyncio.sleep, 3)
+    if any(await asyncio.gather(impatient(), late(), busy, return_exceptions=collects)):
+        raise RetryableError("again")
+
+
+@pytest.mark.parametrize("collects", [False, True])
+async def test_a_call_that_is_given_up_beside_a_failed_branch_is_not_made_again(ff, collects) -> None:
+    await finish(ff, gives_up, collects)
+    assert sent == ["first", "second"]
+
+
+@app.task(retries=1)
+async def tidies(ctx: Context, count: int) -> None:
+    async def one(number: int) -> None:
+        try:
+            await work(ctx, "step", f"work {number}", times=2)
+        except StepFailed:
+            await say(ctx, "step", str(number))
+            if not ctx.retry_count:
+                raise
+
+    await asyncio.gather(*map(one, range(count)))
+
+
+@pytest.mark.parametrize("count", [1, 2])
+async def test_numbered_steps_that_clean_up_in_several_branches_are_warned_of(ff, count) -> None:
+    _, warnings = await finish(ff, tidies, count)
+    assert ["got its number after" in each for each in warnings] == [True] * (count - 1)
+
+
+@app.task
 async def goes_on(ctx: Context) -> None:
     call = say(ctx, "call", str(next(starts)))
     await asyncio.gather(work(ctx, "outside"), call, return_exceptions=True)

@@ -20,6 +20,7 @@ from flowfabric.contract.relations import UNDOES_TAG, called_by, end_key
 from flowfabric.contract.step import StepInfo, key_name, name_came, name_inside, short_name
 from flowfabric.parameters import signature_of
 from flowfabric.worker.attempt import handled_error
+from flowfabric.worker.call_names import with_number
 from flowfabric.worker.in_step import SCOPE
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.step_names import name_for_step
@@ -174,7 +175,9 @@ def watch_number(steps: Steps, plain: str, name: str) -> None:
         detours.use(plain, name)
     stored = steps.journal.kept.steps.get(name) if steps.journal.kept is not None else None
     is_earlier = stored is not None and stored.attempt_index < steps.run.lease.attempt_index
-    is_doubtful = is_earlier and name in detours and handled_error() is None
+    # A cleanup mostly gets the same number again, unless other branches clean up beside it.
+    is_doubtful = is_earlier and name in detours
+    is_doubtful &= handled_error() is None or (steps.run.is_branched and with_number(plain, 2) in detours)
     if is_doubtful and not detours.has_warned and not steps.run.is_past:
         detours.has_warned = True
         TaskLog(steps.run).warning(

@@ -65,6 +65,7 @@ async def call_by_name(
     number, passed = await _take_number(steps, plain, digests)
     numbers = [each + number.removeprefix(plain) for each in (plain, *formerly)]
     name, *former_names = detours.new_names(numbers)
+    beside = Use(plain, number, detours.is_first(number))
     use, is_other, used = detours.use(plain, number), False, ""
     holders = steps.calls.holders.setdefault(plain, {})
     # The task is in no variable: its cancel would keep this frame, and make a reference cycle.
@@ -88,9 +89,7 @@ async def call_by_name(
                 is_other, known = True, same
         if use is not None:
             _describe(use, known, digests, members)
-        steps.failed_branches.note_call(
-            known, partial(_describe, Use(plain, number, True), known, digests, members)
-        )
+        steps.failed_branches.note_call(known, partial(_describe, beside, known, digests, members))
         steps.calls.in_use.add(used := known)
         steps.calls.pairs[plain].begin(known, steps.run.branches)
         if passed:

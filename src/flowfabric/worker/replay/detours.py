@@ -89,6 +89,10 @@ class Detours:
         """Say whether the detour of an earlier attempt has made a call."""
         return name in self._earlier.calls
 
+    def is_first(self, number: str) -> bool:
+        """Say whether this start has not taken a numbered name before."""
+        return number not in self._numbers
+
     def fork(self, name: str) -> None:
         """Note that the handler gets a failure, timeout or cancel, at which a detour may begin."""
         self._forks.setdefault(name, len(self._uses))
@@ -105,7 +109,7 @@ class Detours:
 
     def use(self, plain: str, number: str) -> Use | None:
         """Note that the handler takes a numbered name. None before any error: digests take time."""
-        is_first, handled = number not in self._numbers, handled_error()
+        is_first, handled = self.is_first(number), handled_error()
         self._numbers.add(number)
         if handled is None and not (self._forks or self._uses or self._in_branches):
             return None

@@ -41,7 +41,8 @@ class FailedBranches:
 
     def note_call(self, name: str, describe: Callable[[], Use]) -> None:
         """Note a numbered call, after the callbacks of the branches that have ended by now."""
-        if self._branches or self._steps.run.open_branches:
+        is_left_over = self._steps.sequencer.is_ending  # it begins nothing, and may have another one's number
+        if (self._branches or self._steps.run.open_branches) and not is_left_over:
             self._steps.run.loop.call_soon(self._note, name, describe)
 
     def _note(self, name: str, describe: Callable[[], Use]) -> None:
