@@ -298,6 +298,33 @@ async def test_numbered_steps_that_clean_up_in_several_branches_are_warned_of(ff
     assert ["got its number after" in each for each in warnings] == [True] * (count - 1)
 
 
+@app.task(retries=1)
+async def cancels(ctx: Context, trouble: str, in_body: bool) -> None:
+    async def limited(name: str) -> None:
+        try:
+            async with asyncio.timeout(3):
+                await ctx.step(name, asyncio.sleep, 2.5)
+        except asyncio.CancelledError:
+            await ctx.step(f"tidy {name}", int)
+            raise
+
+    async def late() -> None:
+        await ctx.step("little", asyncio.sleep, 2)
+        await work(ctx, trouble)
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(limited("a"))
+        group.create_task(limited("b"))
+        await late() if in_body else group.create_task(late())
+
+
+@pytest.mark.parametrize("in_body", [False, True])
+@pytest.mark.parametrize("trouble", ["step", "outside"])
+async def test_the_cancels_of_a_failed_group_are_forgotten(ff, trouble, in_body) -> None:
+    """Else the retry would wait for them again, until its limits have passed."""
+    assert await finish(ff, cancels, trouble, in_body) == (None, [])
+
+
 @app.task
 async def goes_on(ctx: Context) -> None:
     call = say(ctx, "call", str(next(starts)))

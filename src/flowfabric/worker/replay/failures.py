@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from flowfabric.contract.step import StepDone
-from flowfabric.deadlines import drop_error
+from flowfabric.deadlines import cancels_of, drop_error
 from flowfabric.worker.answers import SignalTimeout
 from flowfabric.worker.attempt import Attempt, handled_error
 from flowfabric.worker.errors import parts_of
@@ -147,7 +147,10 @@ class Failures:
             if self._journal.had(before):
                 return
             await sequencer.store(None)
-        sequencer.open_entries.clear()
+        # The cleanup of a cancelled branch makes no cancel final: its task group may be failing.
+        entries = sequencer.open_entries
+        if not cancels_of(asyncio.current_task()) or any(each.startswith(EXPIRED) for each in entries):
+            entries.clear()
 
     async def keep_instantly(self) -> None:
         """Do the same for an instant call that leaves a trace. No turn is given while that waits."""

@@ -111,7 +111,7 @@ class Sequencer:
         self.causes: list[tuple[BaseException | Timer, str]] = []
         """Errors and timers that the handler got, in order, each with the name of its entry."""
         self.open_entries: list[str] = []
-        """Entries of timers and cancels since which the handler has begun nothing."""
+        """Entries of timers and cancels since which the handler has begun nothing but cleanups."""
 
     # Stored events ------------------------------------------------------------------------------------------------
 
