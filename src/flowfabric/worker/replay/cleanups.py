@@ -45,6 +45,10 @@ class Cleanups:
             if is_cancelled and may_race and name not in steps.inner and not steps.sequencer.is_ending:
                 self._begin(name, asyncio.CancelledError())
 
+    def is_slow(self, name: str) -> bool:
+        """Say whether the cleanup of a step has an entry for its beginning."""
+        return names_of_cleanup(self._steps.name_next_cancel(name))[0] in self._slow
+
     async def end(self, name: str, error: BaseException) -> None:
         """Wait for the turn of a step whose function has ended of a cancel, if that took time."""
         steps = self._steps

@@ -49,7 +49,8 @@ class InPause:
         """Say whether an error has cut off a step that had begun. Its timers are stored with the next entry then."""
         steps = self._steps
         is_cut = isinstance(error, asyncio.CancelledError) and name in steps.cleanups.cancels_before
-        if not is_cut or steps.sequencer.is_stopping:
+        # A cleanup that has outlasted the beginning of the pause stays open, and ends after all stored events.
+        if not is_cut or steps.sequencer.is_stopping or steps.cleanups.is_slow(name):
             return False
         steps.sequencer.expired += self._expired
         self._expired.clear()
