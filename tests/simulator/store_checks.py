@@ -188,7 +188,13 @@ async def check_sweep(cluster: Any, history: History) -> None:
 
 async def check_nothing_is_left(backend: Any, history: History) -> None:
     """Retention removes every run, with all that belongs to it."""
+    # Only its deadline ends a member whose release a failover has lost, and an operator may remove that.
+    kept = {
+        each.execution_id
+        for each in history.requested("execution.set_deadline")
+        if each.deadline_at_ms is None
+    }
     for info in await list_runs(backend):
-        if info.kind != "flowfabric:undo":
+        if info.kind != "flowfabric:undo" and not (info.execution_id in kept and is_unwritten(info)):
             history.violate(f"a run outlasts retention: {info.public_state.value}", info, info.execution_id)
     await _fsck(backend, history)
