@@ -145,6 +145,11 @@ def _meetings(events: list[Event]) -> list[Event]:
             found.append(run | {"kind": "retried", "plan": [{"do": "hold", "name": "hold", "items": items}]})
         elif each.get("id") == "r9" and '"tidies"' in json.dumps(each):
             found.append(run | {"kind": "simple", "plan": _step_beside_a_cleanup()})
+        elif each.get("id") == "r5" and each["t"] < 4:
+            # Calls at the timeout may find that the store's timer was first.
+            calls = [{"do": "progress", "name": f"busy{number}"} for number in range(30)]
+            plan = [{"do": "step", "name": "nearly", "seconds": 7.98}, *calls]
+            found += [run | {"kind": "timed", "plan": plan, "t": at} for at in range(6)]
         elif each.get("id") == "r6" and '"spend"' in json.dumps(each):
             paying = {"do": "spend", "name": "paying", "tokens": 1, "seconds": 1}
             items = [paying, {"do": "delay", "name": "delay", "seconds": 1}]
