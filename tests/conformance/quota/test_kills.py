@@ -12,6 +12,7 @@ from flowfabric.contract.errors import OutcomeUnknown, Refused
 from flowfabric.contract.ids import Namespace
 from flowfabric.contract.lease import Lease
 from flowfabric.contract.limit import KindQuota
+from flowfabric.contract.limits import HOLDERS_CHECKED_WITHIN_MS
 from tests.conformance.conftest import FIRST
 from tests.conformance.quota.killing import Killed, Victim
 from tests.conformance.world import TTL_MS, World, command, policy
@@ -84,6 +85,7 @@ async def _live(world: World, name: str, at: int, *, is_carried_out: bool) -> bo
     else:
         raise AssertionError("the work is never done")
     await world.advance(TTL_MS)
+    await world.advance(HOLDERS_CHECKED_WITHIN_MS)  # a check waits so long for a lost release
     quota = await world.quota.describe(quota_id="kind:k", namespace=life.namespace)
     budget = await world.budget.describe(budget_id="b", namespace=life.namespace)
     assert (quota.running, quota.holders) == (0, ())
