@@ -1,0 +1,173 @@
+"""A branch fails outside of steps, or cleans up after a failure. The retry gives each branch its own results."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+
+import pytest
+
+from flowfabric import App, Context, RetryableError, StepFailed
+from tests.worker.test_detours import SEEDS, app, finish, notify, say, sent, starts, work
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    sent.clear()
+    return app
+
+
+@app.task(retries=3)
+async def fans_out(ctx: Context, how: str, joins: str, failures: list[int], rounds: list[int]) -> list[str]:
+    """Each branch fails outside of steps in its first attempts, some rounds of the event loop after a step."""
+
+    async def one(number: int) -> str:
+        if rounds:
+            await ctx.step(f"read {number}", int)
+            for _ in range(rounds[number]):
+                await asyncio.sleep(0)
+        await work(ctx, "outside", times=failures[number])
+        return await say(ctx, how, str(number))
+
+    branches = [asyncio.ensure_future(one(number)) for number in range(len(failures))]
+    if joins == "collects":
+        await asyncio.gather(*branches, return_exceptions=True)
+    elif joins == "waits":
+        await asyncio.wait(branches)
+    if joins != "raises" and [each for each in branches if each.exception()]:
+        raise RetryableError("some have failed")
+    return await asyncio.gather(*branches)
+
+
+@pytest.mark.parametrize("joins", ["raises", "collects", "waits"])
+@pytest.mark.parametrize("how", ["call", "map", "workflow", "branch"])
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_a_branch_that_has_failed_outside_of_steps_takes_no_other_call(ff, how, joins, seed) -> None:
+    chance = random.Random(f"{how} {joins} {seed}")
+    failures = [*chance.sample([0, 0, 1, chance.choice([0, 1, 2])], 4), 0]
+    rounds = chance.choice([[], chance.choices(range(3), k=5)])
+    assert await finish(ff, fans_out, how, joins, failures, rounds) == ([*"01234"], [])
+    assert sorted(sent) == [*"01234"]
+
+
+@app.task(retries=1)
+async def fails_at_a_replay(ctx: Context, collects: bool) -> list[str]:
+    async def one(text: str) -> str:
+        if text == "a" and ctx.is_resumed and not ctx.retry_count:
+            raise ConnectionError("outside of steps")
+        return await ctx.call(notify, text)
+
+    found = await asyncio.gather(*map(one, "abc"), return_exceptions=collects)
+    if isinstance(found[0], Exception):
+        raise found[0]
+    return found
+
+
+@pytest.mark.parametrize("collects", [False, True])
+async def test_a_branch_that_fails_at_a_later_start_leaves_the_retry_its_numbers(ff, collects) -> None:
+    assert (await finish(ff, fails_at_a_replay, collects))[0] == sorted(sent) == [*"abc"]
+
+
+@app.task
+async def slowly(ctx: Context, text: str) -> None:
+    await ctx.step("send", sent.append, text)
+    await ctx.sleep("long", 5)
+
+
+@app.task(retries=1)
+async def gives_up(ctx: Context, collects: bool) -> None:
+    """The second call takes the number of the first one: after the failure, or even after the handler's end."""
+
+    async def impatient() -> None:
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(ctx.call(slowly, "first"), 1)
+        await ctx.call(slowly, "second")
+
+    async def late() -> None:
+        await ctx.step("little", asyncio.sleep, 0.5)
+        await work(ctx, "outside")
+
+    busy = ctx.step("busy", asyncio.sleep, 3)
+    if any(await asyncio.gather(impatient(), late(), busy, return_exceptions=collects)):
+        raise RetryableError("again")
+
+
+@pytest.mark.parametrize("collects", [False, True])
+async def test_a_call_that_is_given_up_beside_a_failed_branch_is_not_made_again(ff, collects) -> None:
+    await finish(ff, gives_up, collects)
+    assert sent == ["first", "second"]
+
+
+@app.task(retries=1)
+async def tidies(ctx: Context, count: int) -> None:
+    async def one(number: int) -> None:
+        try:
+            await work(ctx, "step", f"work {number}", times=2)
+        except StepFailed:
+            await say(ctx, "step", str(number))
+            if not ctx.retry_count:
+                raise
+
+    await asyncio.gather(*map(one, range(count)))
+
+
+@pytest.mark.parametrize("count", [1, 2])
+async def test_numbered_steps_that_clean_up_in_several_branches_are_warned_of(ff, count) -> None:
+    _, warnings = await finish(ff, tidies, count)
+    assert ["got its number after" in each for each in warnings] == [True] * (count - 1)
+
+
+@app.task(retries=1)
+async def cancels(ctx: Context, trouble: str, in_body: bool) -> None:
+    async def limited(name: str) -> None:
+        try:
+            async with asyncio.timeout(3):
+                await ctx.step(name, asyncio.sleep, 2.5)
+        except asyncio.CancelledError:
+            await ctx.step(f"tidy {name}", int)
+            raise
+
+    async def late() -> None:
+        await ctx.step("little", asyncio.sleep, 2)
+        await work(ctx, trouble)
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(limited("a"))
+        group.create_task(limited("b"))
+        await late() if in_body else group.create_task(late())
+
+
+@pytest.mark.parametrize("in_body", [False, True])
+@pytest.mark.parametrize("trouble", ["step", "outside"])
+async def test_the_cancels_of_a_failed_group_are_forgotten(ff, trouble, in_body) -> None:
+    """Else the retry would wait for them again, until its limits have passed."""
+    assert await finish(ff, cancels, trouble, in_body) == (None, [])
+
+
+@app.task
+async def goes_on(ctx: Context) -> None:
+    call = say(ctx, "call", str(next(starts)))
+    await asyncio.gather(work(ctx, "outside"), call, return_exceptions=True)
+    await ctx.sleep("rest", 1)
+
+
+async def test_a_call_beside_a_failed_branch_keeps_its_number_in_its_attempt(ff) -> None:
+    await finish(ff, goes_on)
+    assert len(sent) == 1
+
+
+@app.task(retries=1)
+async def stamps(ctx: Context, trouble: str) -> list[object]:
+    """The call is made before a failure outside of steps, or after a step's failure that is final."""
+    branches = [ctx.call(notify, f"attempt {ctx.retry_count}"), work(ctx, trouble, times=9)]
+    if trouble != "outside":
+        await asyncio.gather(branches.pop(), return_exceptions=True)
+    first, *_ = await asyncio.gather(*branches, return_exceptions=True)
+    await work(ctx, "outside")
+    return [first]
+
+
+@pytest.mark.parametrize("trouble", ["outside", "step", "limit", "wait"])
+async def test_a_failed_branch_leaves_other_calls_their_numbers(ff, trouble) -> None:
+    assert (await finish(ff, stamps, trouble))[0] == sent == ["attempt 0"]
