@@ -2,7 +2,7 @@
 
 That plugin raises an exception once, which a background task or a `finally` can swallow. It also stops its timer when
 a test fails, so the teardown has no limit. Here the process then prints its stacks and exits; xdist names the test and
-goes on with a new process.
+goes on with a new process. A process that does not end after its last test prints its stacks and exits, too.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Generator
 from typing import Final
 
 import pytest
-from pytest_timeout import Settings
+from pytest_timeout import Settings, get_env_settings
 
 _LIMIT: Final = pytest.StashKey[float]()
 _STDERR: Final = pytest.StashKey[int]()
@@ -23,8 +23,13 @@ _TIMES_THE_TIMEOUT: Final = 1.25
 
 def pytest_configure(config: pytest.Config) -> None:
     """Keep the real stderr: during a test, descriptor 2 is captured."""
-    descriptor = config.stash[_STDERR] = os.dup(2)
-    config.add_cleanup(lambda: os.close(descriptor))
+    config.stash[_STDERR] = os.dup(2)
+
+
+def pytest_unconfigure(config: pytest.Config) -> None:
+    """Limit the exit, which waits for every thread and child that a test has left behind."""
+    if limit := get_env_settings(config).timeout:
+        faulthandler.dump_traceback_later(limit, exit=True, file=config.stash[_STDERR])
 
 
 def _arm(item: pytest.Item) -> None:
