@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from flowfabric.contract.command import _checks_of
 from flowfabric.contract.operations import OPERATIONS
-from tests.simulator import bursts, dense, faults, machine, planting, real_stores, scenarios
+from tests.simulator import bursts, dense, faults, machine, narrow, planting, real_stores, scenarios
 from tests.simulator.shrinking import shrink
 from tests.simulator.simulation import Case, Report, simulate
 
@@ -44,6 +44,7 @@ def parse() -> argparse.Namespace:
     )
     add("--bursts", action="store_true", help="draw small scenarios, with faults in quick succession")
     add("--dense", action="store_true", help="draw scenarios with many of the rare parts and setups at once")
+    add("--narrow", action="store_true", help="draw many runs of one part, from a few items and operations")
     add("--history", type=Path, help="write the history of the last simulation to this file")
     add("--snapshots", metavar="FOLDER", help="save the store there at several times, as MILLISECONDS.db")
     add(
@@ -96,7 +97,8 @@ def _cases(options: argparse.Namespace) -> Iterator[tuple[str, Case]]:
     for path in options.files:
         yield path.name, msgspec.json.decode(path.read_bytes(), type=Case)
     count = 0 if options.files else None if options.hours else options.seeds
-    draw = (bursts if options.bursts else dense if options.dense else scenarios).draw
+    modes = [(options.bursts, bursts), (options.dense, dense), (options.narrow, narrow), (True, scenarios)]
+    draw = next(mode for is_chosen, mode in modes if is_chosen).draw
     for seed in map(str, itertools.islice(itertools.count(options.seed), count)):
         added = [event for name in options.fault for event in scenarios.repeat_fault(seed, name)]
         yield f"seed {seed}", Case(seed, [*draw(seed), *added])

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import random
 import zlib
+from collections.abc import Sequence
+from contextvars import ContextVar
 from typing import Any
 
 from tests.simulator.cooperating import COOPERATING
@@ -44,6 +46,12 @@ FREQUENT = {
 }
 MOMENTS = ("start", "start", "end", "end", "end", "did", "begin", "returns", "got", "undoing")
 """Notes of a task that an operator's action may follow."""
+FAVOURITES: ContextVar[Sequence[str]] = ContextVar("favourites", default=())
+"""Items that are drawn far more often inside of other items."""
+
+
+def favour(names: Sequence[str]) -> list[str]:
+    return [*names, *[each for each in FAVOURITES.get() if each in names] * (len(names) // 2)]
 
 
 def _names_in(items: list[Item]) -> list[str]:
@@ -212,9 +220,11 @@ class Drawer:
                     depth == 0 and "." not in place
                 )
                 if self.is_deep and depth == 0 and place.count(".") < 2:
-                    inner += chance.choices([each for each in BRANCHING if each != "gather"], k=12)
+                    inner += chance.choices(favour([each for each in BRANCHING if each != "gather"]), k=12)
                 count = 4 if do in ("pool", "window") else 2
-                item["items"] = [self.item(chance.choice(inner), f"{place}.{n}", depth) for n in range(count)]
+                item["items"] = [
+                    self.item(chance.choice(favour(inner)), f"{place}.{n}", depth) for n in range(count)
+                ]
                 if do == "background" and chance.random() < 0.5:  # both take numbered names
                     step = {"do": "step", "unique": 1} | maybe(1, seconds=[0, 1])
                     own = [item["items"][1], step | {"name": f"step{place}.3"}]
@@ -224,7 +234,7 @@ class Drawer:
                 item |= maybe(0.5 * (do == "tidy"), by_first=[1])
                 item |= maybe(0.5 * (do == "collect"), in_turn=[1])
             case "try":
-                inner = self.item(chance.choice([*BRANCHING, "race", "nested"]), f"{place}.0", depth)
+                inner = self.item(chance.choice(favour([*BRANCHING, "race", "nested"])), f"{place}.0", depth)
                 failing = {"do": "step", "name": f"step{place}.1"} | maybe(
                     1, seconds=[0, 1, 2], is_refused=[1]
                 )
@@ -233,7 +243,9 @@ class Drawer:
             case "hold":
                 failing = {"do": "step", "name": f"step{place}.0"} | maybe(1, seconds=[0, 1], failures=[1, 2])
                 inner = ["step", "sleep", "stream", "gather", *["call"] * 6 * (depth < 2)]
-                rest = [_named(self.item(chance.choice(inner), f"{place}.{n}", depth)) for n in (1, 2, 3)]
+                rest = [
+                    _named(self.item(chance.choice(favour(inner)), f"{place}.{n}", depth)) for n in (1, 2, 3)
+                ]
                 same = {"unnamed": 1, "kinds": [chance.choice(self.kinds)]}
                 for each in rest:
                     if each.get("how") in ("call", "map") and "undo" not in each:
@@ -241,7 +253,9 @@ class Drawer:
                 item["items"] = [failing, *rest]
             case "threads":
                 inner = ["step"] * 6 + ["nested", "spend", "spend", "stream", "progress"]
-                item["items"] = [self.item(chance.choice(inner), f"{place}.{n}", depth) for n in range(3)]
+                item["items"] = [
+                    self.item(chance.choice(favour(inner)), f"{place}.{n}", depth) for n in range(3)
+                ]
                 # Only its own thread waits, and threads take numbered names in any order.
                 left_out = ("retries", "backoff", "unique")
                 item["items"] = [
@@ -251,7 +265,7 @@ class Drawer:
                 item["value"] = place
             case "poll":
                 inner = ["sleep", *["call", "call", "wait"] * (depth < 2)]
-                item["items"] = [self.item(chance.choice(inner), f"{place}.0", depth)]
+                item["items"] = [self.item(chance.choice(favour(inner)), f"{place}.0", depth)]
                 item["items"][0].pop("undo", None)
                 item |= maybe(1, timeout=[1, 2])
             case "nested":
@@ -278,14 +292,14 @@ class Drawer:
             case "change":
                 inner = ["step"] * 4 + ["wait", "call", "sleep", "callback", "nested"] * (depth < 2)
                 item["items"] = [
-                    _named(self.item(chance.choice(inner), f"{place}.{n}", depth)) for n in range(2)
+                    _named(self.item(chance.choice(favour(inner)), f"{place}.{n}", depth)) for n in range(2)
                 ]
                 item |= maybe(1, how=["add", "remove", "swap", "join", "split"])
                 for each in item["items"]:
                     each.pop("local", None)  # changed code may not find it
             case "again":
                 inner = ["step", "nested", *["call", "call", "wait", "sleep", "inbox"] * (depth < 2)]
-                item |= {"items": [self.item(chance.choice(inner), f"{place}.0", depth)]}
+                item |= {"items": [self.item(chance.choice(favour(inner)), f"{place}.0", depth)]}
                 item["items"][0].pop("unique", None)
                 item |= maybe(1, timeout=[1, 2])
                 if item["items"][0]["do"] == "step":

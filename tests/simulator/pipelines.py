@@ -9,13 +9,21 @@ import json
 import random
 
 from tests.simulator.branching import Item
-from tests.simulator.drawer import Drawer, Event, draw_operation, without_numbers_beside_errors
+from tests.simulator.drawer import (
+    FAVOURITES,
+    Drawer,
+    Event,
+    draw_operation,
+    favour,
+    without_numbers_beside_errors,
+)
 
 WORK = (
     *("call", "step") * 4,
     *("sleep", "wait", "callback", "inbox", "nested", "stream", "progress", "spend", "give"),
     *("first", "within", "race", "collect", "group", "again", "try"),
 )
+DISTURBING = ("fail", "delay", "back_off")
 BRANCH = "@"
 
 
@@ -57,10 +65,10 @@ def draw_run(drawer: Drawer, run: str) -> list[Event]:
 
 
 def _draw_branch(drawer: Drawer) -> Item:
-    items = []
+    items, work = [], favour([*WORK, *(each for each in FAVOURITES.get() if each in DISTURBING)])
     for stage in range(drawer.chance.randint(1, 2)):
         place = f"p.{BRANCH}.{stage}"
-        for number, do in enumerate(drawer.chance.choices(WORK, k=drawer.chance.randint(1, 2))):
+        for number, do in enumerate(drawer.chance.choices(work, k=drawer.chance.randint(1, 2))):
             items.append(({"timeout": 1} if do == "wait" else {}) | drawer.item(do, f"{place}.{number}", 1))
         step = {"do": "step", "name": f"step{place}n", "seconds": 0, "unique": 1}
         call = {"do": "call", "name": f"call{place}n", "how": "call", "unnamed": 1, "catch": 0}

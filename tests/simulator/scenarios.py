@@ -58,7 +58,12 @@ class Mix:
 
 
 def draw(seed: str, mix: Mix | None = None) -> list[Event]:
-    events, chance = _with_deadlines(seed, _draw(seed, mix or Mix())), random.Random(f"{seed}/offbeat")
+    return vary(seed, _draw(seed, mix or Mix()))
+
+
+def vary(seed: str, events: list[Event]) -> list[Event]:
+    """Give events other kinds of time limits, and times beside whole seconds."""
+    events, chance = _with_deadlines(seed, events), random.Random(f"{seed}/offbeat")
     return [_offbeat(chance, each) for each in events] if chance.random() < 0.3 else events
 
 
@@ -169,19 +174,21 @@ def _draw(seed: str, mix: Mix) -> list[Event]:
         *renamings.draw(seed, events, items),
         *overruns.draw(seed, events),
         *_at_scale(seed, kinds, items, operations_on_runs),
-        *([] if _brief_retention(seed) else mix.draw_rare(_stepwise, seed, kinds, items)),  # it has no keys
-        *_redone(seed, kinds, items),
+        *(
+            [] if _brief_retention(seed) else mix.draw_rare(draw_stepwise, seed, kinds, items)
+        ),  # it has no keys
+        *draw_redone(seed, kinds, items),
         *mix.draw_rare(_stragglers, seed, kinds, items),
-        *mix.draw_rare(_revived, seed, kinds, items),
+        *mix.draw_rare(draw_revived, seed, kinds, items),
         *mix.draw_rare(second_tries.draw, seed, kinds, items),
         *mix.draw_rare(pipelines.draw, seed, kinds),
         *_crashing(seed, kinds, items),
         *_scheduling(seed),
-        *mix.draw_rare(_hammered, seed, kinds, items),
-        *mix.draw_rare(_spared, seed, kinds, items),
+        *mix.draw_rare(draw_hammered, seed, kinds, items),
+        *mix.draw_rare(draw_spared, seed, kinds, items),
         *mix.draw_rare(_scripts, seed),
         *_relays(seed, events),
-        *mix.draw_rare(_sagas, seed),
+        *mix.draw_rare(draw_sagas, seed),
         *mix.draw_rare(successes.draw, seed),
         *mix.draw_rare(_on_call, seed),
         *mix.draw_rare(_ambush, seed),
@@ -236,7 +243,7 @@ def _ambush(seed: str) -> list[Event]:
     ]
 
 
-def _sagas(seed: str) -> list[Event]:
+def draw_sagas(seed: str) -> list[Event]:
     """Return runs that book and release. Operators end and rerun them, and disturb the tasks below them."""
     chance, events = random.Random(f"{seed}/sagas"), []
     drawer = Drawer(chance, [], [])
@@ -266,7 +273,7 @@ def _sagas(seed: str) -> list[Event]:
     return events + (meetings.sagas() if events and chance.random() < 0.3 else [])
 
 
-def _spared(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
+def draw_spared(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
     """Return a workflow that is cancelled while calls deep below it run, which may finish. It may be rerun."""
     chance = random.Random(f"{seed}/spared")
     if chance.random() < 0.75:
@@ -352,7 +359,7 @@ def _scripts(seed: str) -> list[Event]:
     return events
 
 
-def _hammered(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
+def draw_hammered(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
     """Return a tree of calls or a workflow, on whose parts operators act again and again."""
     chance = random.Random(f"{seed}/hammered")
     if chance.random() < 0.7:
@@ -374,7 +381,7 @@ def _hammered(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
     return [run, *actions]
 
 
-def _revived(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
+def draw_revived(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
     """Return a run that is cancelled, undone and rerun, once or twice. Most have begun anew by then."""
     chance = random.Random(f"{seed}/revived")
     if chance.random() < 0.6:
@@ -473,7 +480,7 @@ def _at_scale(seed: str, kinds: list[str], items: list[str], operations: list[st
     return [*events, wide, *drawer.actions(wide, operations)]
 
 
-def _stepwise(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
+def draw_stepwise(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
     """Return a workflow that is built member by member. Some are kept so briefly that a rerun outlasts that."""
     chance = random.Random(f"{seed}/stepwise")
     if chance.random() < 0.5:
@@ -503,7 +510,7 @@ def _stepwise(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
     return events
 
 
-def _redone(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
+def draw_redone(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
     """Return a run that is rerun from a step."""
     items = [each for each in items if each not in ("anew", "change", "fail", "wait")]
     drawer = Drawer(random.Random(f"{seed}/redone"), kinds, items)
