@@ -166,6 +166,7 @@ async def book(run: str, hop: Hop, key: str = "") -> str:
     if hop["do"] == "retried" and number % 2:
         raise ConnectionError("no answer")
     booking = f"{run} {hop['name']} {key or number}"
+    history.note("books", run, booking=booking)
     if key and not history.counts[booking, "released"]:
         history.note("booked", run, booking=booking)
     return booking

@@ -70,7 +70,8 @@ def check_success_stays(outcome: Any, history: History) -> None:
         attempts = outcome.runs[note.run].attempts
         if not history.faults and sum(each.state.value == "ended_success" for each in attempts) == 1:
             own = [each for each in history.notes["booked"] if each.run == note.run]
-            earlier = {each.booking for each in own if each.t <= note.t}
+            # A loser of the success may have booked, and come to its registration only in the rerun.
+            earlier = {each.booking for each in (*own, *history.notes["books"]) if each.t <= note.t}
             if lost := {each.booking for each in own} - earlier - released:
                 history.violate("a booking of a rerun is forgotten", sorted(lost), note.run)
 
