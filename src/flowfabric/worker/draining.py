@@ -96,4 +96,4 @@ async def stop_if_late(steps: Steps, function: object) -> None:
         except asyncio.CancelledError:
             run.cancel(DRAINING)
             raise
-        raise asyncio.CancelledError(run.held.reason_for_task(run.why_cancelled))
+        raise asyncio.CancelledError(run.reason_for_task)

@@ -133,7 +133,7 @@ class View:
     @property
     def cancel_reason(self) -> str | None:
         """Why the task should stop, for example `cancelled`, `attempt_timeout`, `lease_expired`, `draining`."""
-        return self._run.held.reason_for_task(self._run.why_cancelled)
+        return self._run.reason_for_task
 
     @property
     def is_lease_healthy(self) -> bool:
