@@ -10,9 +10,10 @@ import random
 from collections.abc import Callable
 
 from tests.simulator import bursts, pipelines, scenarios, second_tries, successes
-from tests.simulator.clients import ON_RUNS
-from tests.simulator.drawer import BRANCHING, FAVOURITES, ITEMS, Drawer, Event, draw_operation
-from tests.simulator.tasks import OPTIONS
+from tests.simulator.clients import ON_NAMESPACES, ON_RUNS
+from tests.simulator.drawer import BRANCHING, FAVOURITES, ITEMS, SECONDS, Drawer, Event, draw_operation
+from tests.simulator.faults import FAULTS
+from tests.simulator.tasks import OPTIONS, PAID, RENAMED
 
 Part = Callable[[str, list[str], list[str]], list[Event]]
 """Draws from a seed, tasks and items. Most seeds give nothing."""
@@ -20,6 +21,8 @@ Part = Callable[[str, list[str], list[str]], list[Event]]
 RUNS = 8
 FORMS = [each for each in ITEMS if each in (*BRANCHING, "try", "hold", "again", "poll", "race", "threads")]
 LEAVES = [each for each in ITEMS if each not in (*FORMS, "change")]
+LIMITED = ["capped", "tenant", "gated", "rated", "run_rated", "threaded", "special", *PAID]
+LASTING = ("late_timers", "stray_requests", "stalled_statements", "echoes", "stutter", "hiccups")
 SETUPS = ({"shared": True}, {"embedded": 2}, {"result_bytes": 0}, {"large_from": 8}, {"servers": 1})
 
 
@@ -42,11 +45,12 @@ def _pipeline(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
 
 
 PARTS: list[Part] = [
-    *[_ordinary] * 4,
+    *[_ordinary] * 6,
     *[_pipeline, second_tries.draw] * 2,
     *(scenarios.draw_hammered, scenarios.draw_spared, scenarios.draw_revived, scenarios.draw_redone),
     scenarios.draw_stepwise,
     lambda seed, *_: scenarios.draw_sagas(seed),
+    lambda seed, *_: scenarios.draw_scripts(seed),
     lambda seed, *_: successes.draw(seed),
 ]
 
@@ -54,22 +58,51 @@ PARTS: list[Part] = [
 def draw(seed: str) -> list[Event]:
     chance = random.Random(f"{seed}/narrow")
     part, kinds = chance.choice(PARTS), ["retried", *chance.sample(list(OPTIONS), chance.randrange(3))]
-    items = [
-        "step",
-        *chance.sample(FORMS, chance.randint(1, 3)),
-        *chance.sample(LEAVES, chance.randint(1, 3)),
-    ]
-    items += ["call"] * (chance.random() < 0.3)
+    items = ["step", *chance.sample(FORMS, chance.randint(1, 3))]
+    items += chance.sample(LEAVES, chance.randint(1, 3)) + ["call"] * (chance.random() < 0.3)
+    events = [{"act": "set_up", **each} for each in SETUPS if chance.random() < 0.2]
+    if "spend" in items:
+        kinds += PAID
+        events.append({"act": "set_up", "on_hard_limit": chance.choice(["wait", "fail"])})
+    trouble = _trouble(seed, chance)
+    if any(each.get("fault") == "deploy" for each in trouble):
+        items, kinds = [*items, "change"], [*kinds, *RENAMED]
+    if is_crowded := part is _ordinary and chance.random() < 0.4:
+        kinds = chance.sample(LIMITED, 2)
+    runs = _runs(part, seed, kinds, items, RUNS * (1 + is_crowded))
+    return scenarios.vary(seed, [*events, *runs, *trouble])
+
+
+def _runs(part: Part, seed: str, kinds: list[str], items: list[str], count: int) -> list[Event]:
     FAVOURITES.set(items)
     drawn = filter(None, (part(f"{seed}.{number}", kinds, items) for number in itertools.count()))
     events: list[Event] = []
-    while sum("id" in each for each in events) < RUNS:
+    while sum("id" in each for each in events) < count:
         suffix = f"-{len(events)}"
         events += [
             each | {key: each[key] + suffix for key in each.keys() & {"id", "run"}} for each in next(drawn)
         ]
     FAVOURITES.set(())
-    events += [{"act": "set_up", **each} for each in SETUPS if chance.random() < 0.2]
-    if "spend" in items and chance.random() < 0.5:
-        events.append({"act": "set_up", "on_hard_limit": "fail"})
-    return scenarios.vary(seed, events + (bursts.draw_faults(chance) if chance.random() < 0.25 else []))
+    return events
+
+
+def _trouble(seed: str, chance: random.Random) -> list[Event]:
+    """Return nothing, or one kind of trouble many times."""
+    whole = {"act": "fault", "t": 0, "seconds": SECONDS + 10, "x": chance.randrange(10**6)}
+    match chance.randrange(10):
+        case 0:
+            return bursts.draw_faults(chance)
+        case 1:
+            return scenarios.repeat_fault(seed, chance.choice(sorted(FAULTS.keys() - bursts.OF_SETUPS)))
+        case 2:
+            return scenarios.repeat_fault(seed, "deploy")
+        case 3:
+            return [whole | {"fault": chance.choice(LASTING)}]
+        case 4:
+            return [whole | {"fault": "ambush"}]
+        case 5:
+            return [whole | {"act": "lurk"}]
+        case 6:
+            names = chance.sample(ON_NAMESPACES, 3)
+            return [scenarios.draw_on_namespace(chance, names, "default") for _ in range(16)]
+    return []

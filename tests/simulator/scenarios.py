@@ -131,11 +131,12 @@ def _draw(seed: str, mix: Mix) -> list[Event]:
         submission = drawer.submission(number, namespaces)
         events += [submission, *drawer.actions(submission, operations_on_runs)]
     if chance.random() < 0.4:
-        events.append(_on_namespace(chance, ["set_schedule"], "default") | {"t": 0})
+        events.append(draw_on_namespace(chance, ["set_schedule"], "default") | {"t": 0})
     if chance.random() < 0.6:
         operations = _some(chance, ON_NAMESPACES, 0.4)
         events += [
-            _on_namespace(chance, operations, chance.choice(namespaces)) for _ in range(chance.randint(1, 7))
+            draw_on_namespace(chance, operations, chance.choice(namespaces))
+            for _ in range(chance.randint(1, 7))
         ]
     if (weather := chance.random()) < 0.75:
         events += [*faults, *_into_faults(seed, faults, items)]
@@ -161,7 +162,7 @@ def _draw(seed: str, mix: Mix) -> list[Event]:
     shares = ((share and max(share, mix.setup_share_min), setup) for share, setup in setups)
     events += [{"act": "set_up", **setup} for share, setup in shares if chance.random() < share]
     if any(each.get("on_hard_limit") == "ask" for each in events):
-        events.append(_on_namespace(chance, ["review"], "default"))
+        events.append(draw_on_namespace(chance, ["review"], "default"))
     for setup, fault, within_s in FAULTS_OF_SETUPS:
         if any(setup in each for each in events):
             event = {"act": "fault", "fault": fault, "t": chance.randrange(within_s), "x": 0}
@@ -186,7 +187,7 @@ def _draw(seed: str, mix: Mix) -> list[Event]:
         *_scheduling(seed),
         *mix.draw_rare(draw_hammered, seed, kinds, items),
         *mix.draw_rare(draw_spared, seed, kinds, items),
-        *mix.draw_rare(_scripts, seed),
+        *mix.draw_rare(draw_scripts, seed),
         *_relays(seed, events),
         *mix.draw_rare(draw_sagas, seed),
         *mix.draw_rare(successes.draw, seed),
@@ -324,7 +325,7 @@ def _relays(seed: str, others: list[Event]) -> list[Event]:
     return events
 
 
-def _scripts(seed: str) -> list[Event]:
+def draw_scripts(seed: str) -> list[Event]:
     """Return runs and workflows for workers in other languages, and operators that act on them."""
     chance = random.Random(f"{seed}/scripts")
     if chance.random() < 0.7:
@@ -429,8 +430,8 @@ def _scheduling(seed: str) -> list[Event]:
     if chance.random() < 0.88:
         return []
     operations = [f"{verb}_schedule" for verb in ("set", "pause", "resume", "resume", "pause", "delete")]
-    first = _on_namespace(chance, ["set_schedule"], "default") | {"t": 0}
-    return [first, *(_on_namespace(chance, operations, "default") for _ in range(8))]
+    first = draw_on_namespace(chance, ["set_schedule"], "default") | {"t": 0}
+    return [first, *(draw_on_namespace(chance, operations, "default") for _ in range(8))]
 
 
 def _stragglers(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
@@ -461,7 +462,7 @@ def _at_scale(seed: str, kinds: list[str], items: list[str], operations: list[st
     chance = random.Random(f"{seed}/scale")
     events: list[Event] = [{"act": "set_up", "shared": True}] * (chance.random() < 0.5)
     if chance.random() < 0.12:
-        events.append(_on_namespace(chance, ["limit_queue"], "default") | {"t": 0})
+        events.append(draw_on_namespace(chance, ["limit_queue"], "default") | {"t": 0})
     if chance.random() < 0.1:
         overload = {"act": "fault", "fault": "overloaded_store", "seconds": 25}
         events.append(overload | {"t": chance.randrange(20), "x": chance.randrange(10**6)})
@@ -553,7 +554,7 @@ def _some(chance: random.Random, names: Iterable[str], share: float) -> list[str
     return [name for name in names if chance.random() < share] or [chance.choice(list(names))]
 
 
-def _on_namespace(chance: random.Random, names: list[str], namespace: str) -> Event:
+def draw_on_namespace(chance: random.Random, names: list[str], namespace: str) -> Event:
     operations = [draw_operation(chance, names) for _ in range(chance.choice([1, 1, 2]))]
     return {"act": "operate", "namespace": namespace, "t": chance.randrange(SECONDS), "ops": operations}
 
