@@ -33,8 +33,9 @@ def test_former_failures(part: int) -> None:
     assert simulate(*FAILURES[part::3]).count(": ok") == len(FAILURES[part::3])
 
 
-def test_a_dense_scenario() -> None:
-    assert ": ok" in simulate("--dense", "--seed", 1)
+@pytest.mark.parametrize("mode", ["--dense", "--narrow"])
+def test_a_scenario_of_a_mode(mode: str) -> None:
+    assert ": ok" in simulate(mode, "--seed", 1)
 
 
 def has_threads_and_children(seed: int) -> bool:
