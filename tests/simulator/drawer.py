@@ -29,6 +29,7 @@ BRANCHING = (
     *("gather", "first", "within", "group", "series", "as_completed", "collect", "finally"),
     *("outlast", "background", "pool", *COOPERATING),
 )
+FORMS = [each for each in ITEMS if each in (*BRANCHING, "try", "hold", "again", "poll", "race", "threads")]
 FREQUENT = {
     "cancel": 5,
     "rerun": 5,
@@ -92,6 +93,11 @@ class Drawer:
         """Return fields, each with one of its choices, or none of them."""
         chosen = {name: self.chance.choice(choices) for name, choices in fields.items()}
         return chosen if self.chance.random() < share else {}
+
+    def further_forms(self, place: str, depth: int) -> list[str]:
+        """Return the favourites that have items of their own, if another level is allowed here."""
+        forms = [each for each in FAVOURITES.get() if each in FORMS and each != "gather"]
+        return [*forms, "series"] if forms and depth < 2 and place.count(".") < 2 else []
 
     def submission(self, number: int, namespaces: list[str]) -> Event:
         chance = self.chance
@@ -221,6 +227,7 @@ class Drawer:
                 )
                 if self.is_deep and depth == 0 and place.count(".") < 2:
                     inner += chance.choices(favour([each for each in BRANCHING if each != "gather"]), k=12)
+                inner += self.further_forms(place, depth)
                 count = 4 if do in ("pool", "window") else 2
                 item["items"] = [
                     self.item(chance.choice(favour(inner)), f"{place}.{n}", depth) for n in range(count)
@@ -243,6 +250,7 @@ class Drawer:
             case "hold":
                 failing = {"do": "step", "name": f"step{place}.0"} | maybe(1, seconds=[0, 1], failures=[1, 2])
                 inner = ["step", "sleep", "stream", "gather", *["call"] * 6 * (depth < 2)]
+                inner += self.further_forms(place, depth)
                 rest = [
                     _named(self.item(chance.choice(favour(inner)), f"{place}.{n}", depth)) for n in (1, 2, 3)
                 ]

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from tests.simulator import bursts, pipelines, scenarios, second_tries, successes
 from tests.simulator.clients import ON_NAMESPACES, ON_RUNS
-from tests.simulator.drawer import BRANCHING, FAVOURITES, ITEMS, SECONDS, Drawer, Event, draw_operation
+from tests.simulator.drawer import FAVOURITES, FORMS, ITEMS, SECONDS, Drawer, Event, draw_operation
 from tests.simulator.faults import FAULTS
 from tests.simulator.tasks import OPTIONS, PAID, RENAMED
 
@@ -19,7 +19,6 @@ Part = Callable[[str, list[str], list[str]], list[Event]]
 """Draws from a seed, tasks and items. Most seeds give nothing."""
 
 RUNS = 8
-FORMS = [each for each in ITEMS if each in (*BRANCHING, "try", "hold", "again", "poll", "race", "threads")]
 LEAVES = [each for each in ITEMS if each not in (*FORMS, "change")]
 LIMITED = ["capped", "tenant", "gated", "rated", "run_rated", "threaded", "special", *PAID]
 LASTING = ("late_timers", "stray_requests", "stalled_statements", "echoes", "stutter", "hiccups")
