@@ -107,6 +107,37 @@ async def test_a_called_task_without_undo_functions(rig: Rig, task: str) -> None
         await expect_waiting(rig, run)
 
 
+@app.task
+async def books(ctx: Context) -> None:
+    await ctx.undo("book", refund)
+
+
+@app.task
+async def gives_up_paying(ctx: Context, deed: str) -> None:
+    if deed in ("own", "earlier"):
+        await ctx.undo("book", refund)
+    elif deed in ("called", "called earlier"):
+        await ctx.call(books)
+    elif deed == "submitted":
+        await (await ctx.submit(books)).result()
+    if deed.endswith("earlier"):
+        await ctx.begin_anew(deed="none")
+    await ctx.using(timeout=0.1).step("pay", pay)
+
+
+@pytest.mark.parametrize("deed", ["own", "earlier", "called", "called earlier", "submitted"])
+async def test_a_run_fails_beside_its_step_wherever_its_undo_functions_are(
+    rig: Rig, deed: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(unfinished, "LOOK_EVERY_S", 60)  # only the report lists it
+    async with Worker(rig.stores, app, lease_ttl="2s"):
+        run = await rig.submit(gives_up_paying, deed=deed)
+        await rig.until_state(run, PublicState.FAILED)
+        (entry,) = (await rig.stores.worker.list(WorkerList())).workers
+        may_end.set()
+        assert entry.unfinished == (run,)
+
+
 async def test_a_worker_that_stops(rig: Rig) -> None:
     with capture_logs() as lines:
         async with Worker(rig.stores, app, lease_ttl="2s") as first:

@@ -96,12 +96,17 @@ class Unfinished:
 
 
 def may_be_undone(attempt: Attempt) -> bool:
-    """Say whether a run has undo functions, or may have a caller with some."""
-    return _has_undos(attempt) or is_member_id(attempt.lease.execution_id)
+    """Say whether a run has undo functions, or may have a caller or a called task with some."""
+    has_calls = attempt.steps is not None and attempt.steps.calls.has_any
+    return _has_undos(attempt) or has_calls or is_member_id(attempt.lease.execution_id)
 
 
 def _has_undos(attempt: Attempt) -> bool:
-    return attempt.steps is not None and attempt.steps.journal.has_undos
+    """Say whether any is known. The store also knows those of called tasks, and from before the run began anew."""
+    if attempt.steps is None:
+        return False
+    journal = attempt.steps.journal
+    return journal.has_undos or (journal.kept is not None and journal.kept.can_be_undone)
 
 
 def running_steps(attempt: Attempt) -> list[asyncio.Future[Any]]:
