@@ -48,7 +48,7 @@ FREQUENT = {
 MOMENTS = ("start", "start", "end", "end", "end", "did", "begin", "returns", "got", "undoing")
 """Notes of a task that an operator's action may follow."""
 FAVOURITES: ContextVar[Sequence[str]] = ContextVar("favourites", default=())
-"""Items that are drawn far more often inside of other items."""
+"""Items that are drawn far more often inside of other items, and fields that most items get."""
 
 
 def favour(names: Sequence[str]) -> list[str]:
@@ -92,6 +92,8 @@ class Drawer:
     def maybe(self, share: float, **fields: Any) -> dict[str, Any]:
         """Return fields, each with one of its choices, or none of them."""
         chosen = {name: self.chance.choice(choices) for name, choices in fields.items()}
+        if share and next(iter(fields)) in FAVOURITES.get():
+            share = max(share, 0.7)
         return chosen if self.chance.random() < share else {}
 
     def further_forms(self, place: str, depth: int) -> list[str]:

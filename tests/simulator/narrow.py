@@ -20,6 +20,22 @@ Part = Callable[[str, list[str], list[str]], list[Event]]
 
 RUNS = 8
 LEAVES = [each for each in ITEMS if each not in (*FORMS, "change")]
+TRAITS = (
+    *(
+        "blocking",
+        "undo",
+        "undo",
+        "failures",
+        "retries",
+        "leaks",
+        "is_refused",
+        "undo_failures",
+        "unique",
+        "keyed",
+    ),
+    *("unnamed", "at_once", "backoff", "signers", "deadline", "quota", "budget", "below", "is_joined"),
+)
+"""The first fields of rare choices in `Drawer`."""
 LIMITED = ["capped", "tenant", "gated", "rated", "run_rated", "threaded", "special", *PAID]
 LASTING = ("late_timers", "stray_requests", "stalled_statements", "echoes", "stutter", "hiccups")
 SETUPS = ({"shared": True}, {"embedded": 2}, {"result_bytes": 0}, {"large_from": 8}, {"servers": 1})
@@ -73,7 +89,7 @@ def draw(seed: str) -> list[Event]:
 
 
 def _runs(part: Part, seed: str, kinds: list[str], items: list[str], count: int) -> list[Event]:
-    FAVOURITES.set(items)
+    FAVOURITES.set([*items, *random.Random(f"{seed}/traits").sample(TRAITS, 4)])
     drawn = filter(None, (part(f"{seed}.{number}", kinds, items) for number in itertools.count()))
     events: list[Event] = []
     while sum("id" in each for each in events) < count:

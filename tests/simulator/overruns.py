@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections import defaultdict
+from itertools import pairwise
 from typing import Any
 
 from tests.simulator.attempt_checks import UNHEARD
@@ -74,6 +75,22 @@ def check_undoings_wait(outcome: Outcome, history: History) -> None:
             for undo in undos[run]:
                 if work.began < undo.t < work.t and _is_heard(history, work.by, work.began, undo.t):
                     history.violate("a run is undone while a step runs", (work, undo), undo.run)
+
+
+def check_undoings_of_calls_wait(outcome: Outcome, history: History) -> None:
+    """A task that has succeeded is undone for a caller, and so not beside a step of that caller."""
+    works, submitted = defaultdict(list), history.submitted_by_tasks(outcome)
+    for work in history.notes["worked"]:
+        works[work.run].append(work)
+    rerun = {each.execution_id for each in history.requested("execution.replay")}
+    for undo in history.notes["undoing"]:
+        line = _with_callers(outcome, undo.run, submitted)
+        for below, run in pairwise(line if rerun.isdisjoint(line) else ()):
+            if below not in outcome.runs or outcome.runs[below].state != "completed":
+                break
+            for work in works[run]:
+                if work.began < undo.t < work.t and _is_heard(history, work.by, work.began, undo.t):
+                    history.violate("a call is undone while a step of its caller runs", (work, undo), run)
 
 
 def _with_callers(outcome: Outcome, run: str, submitted: set[str]) -> list[str]:
