@@ -21,6 +21,7 @@ from flowfabric.contract.states import TERMINAL_STATES
 from flowfabric.contract.stream import ATTEMPT_STARTED, StreamReadSummary, Summary
 from flowfabric.payloads.settings import with_codec
 from flowfabric.worker.leases import DRAINING
+from flowfabric.worker.replay.timers import EXPIRED
 from tests.simulator import relays, sagas, scripted
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS
@@ -192,8 +193,20 @@ class Outcome:
     def knows_its_steps(self, run: str) -> bool:
         """Whether a run has lost no entries, and has not met old code, which lacks their new names."""
         versions = [note.version for note in self._history.notes["start"] if note.run == run]
+        is_whole = versions == sorted(versions) and not self.may_be_forgotten(run)
+        return is_whole and not self.may_swap_calls(run) and not self._has_swapped_with_a_warning(run)
+
+    def has_forgotten_timers(self, run: str) -> bool:
+        stores = (each for each in self._history.requested("step.store") if each.execution_id == run)
+        return any(name.startswith(EXPIRED) for each in stores for name in each.forget)
+
+    def _has_swapped_with_a_warning(self, run: str) -> bool:
+        """Whether numbered steps have overtaken a branch whose timer ran anew at a retry, as the manual says."""
+        history = self._history
         return (
-            versions == sorted(versions) and not self.may_be_forgotten(run) and not self.may_swap_calls(run)
+            bool(history.counts[run, "note swapped"])
+            and any(run in line and "got its number" in line for line in history.warnings)
+            and self.has_forgotten_timers(run)
         )
 
     def may_swap_calls(self, run: str) -> bool:

@@ -50,7 +50,8 @@ def check_warnings(outcome: Outcome, history: History) -> None:
             history.counts[found[2], f"note {each}"]
             for each in ("holds", "limits", "drops_a_failure", "tidies")
         )
-        is_racy = is_racy or ("got its number after" in found[1] and may_detour)
+        if "got its number after" in found[1]:
+            is_racy = may_detour or outcome.has_forgotten_timers(found[2])
         if not (is_idle or is_limited or is_left or is_racy) and not _is_left_by_gather(
             history, found[2], found[1]
         ):

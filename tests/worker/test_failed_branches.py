@@ -171,3 +171,45 @@ async def stamps(ctx: Context, trouble: str) -> list[object]:
 @pytest.mark.parametrize("trouble", ["outside", "step", "limit", "wait"])
 async def test_a_failed_branch_leaves_other_calls_their_numbers(ff, trouble) -> None:
     assert (await finish(ff, stamps, trouble))[0] == sent == ["attempt 0"]
+
+
+@app.task(retries=3)
+async def takes_turns(ctx: Context, ways: list[tuple[str, int]], collects: bool) -> list[int]:
+    async def fail(seconds: int) -> None:
+        await asyncio.sleep(seconds)
+        if ctx.retry_count == 0:
+            raise ConnectionError("no answer")
+
+    async def branch(number: int, way: str, seconds: int) -> int:
+        if way == "sleep":
+            await asyncio.sleep(seconds)
+        elif way == "limit":
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(ctx.step(f"work {number}", asyncio.sleep, 9), seconds)
+        elif way == "fail":
+            await ctx.step(f"work {number}", fail, seconds)
+        else:
+            await ctx.step(f"work {number}", asyncio.sleep, seconds)
+        return await ctx.step(ctx.unique_name("turn"), asyncio.sleep, 0, number)
+
+    branches = (branch(number, *way) for number, way in enumerate(ways))
+    found = await asyncio.gather(*branches, return_exceptions=collects)
+    if failed := [each for each in found if isinstance(each, Exception)]:
+        raise failed[0]
+    return found
+
+
+@pytest.mark.parametrize("collects", [False, True])
+@pytest.mark.parametrize("way", ["sleep", "limit", "step"])
+@pytest.mark.parametrize("seconds", [(1, 1, 1), (1, 2, 3), (1, 2, 2), (2, 1, 3), (1, 3, 2)])
+@pytest.mark.parametrize("order", [1, -1])
+async def test_a_forgotten_timer_swaps_no_numbers_in_silence(ff, collects, way, seconds, order) -> None:
+    """The timer runs anew at the retry, so stored steps of other branches overtake its branch."""
+    ways = [*zip(["fail", way, "step"], seconds, strict=True)][::order]
+    run = await ff.client.submit(takes_turns, ways, collects)
+    await ff.advance(minutes=5)
+    is_warned = any(
+        "got its number after" in each.text for each in [each async for each in run.log(follow=False)]
+    )
+    assert await run.result() == [0, 1, 2] or is_warned
+    assert not is_warned or (way != "step" and seconds[0] <= seconds[1])

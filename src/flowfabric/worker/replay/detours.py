@@ -10,7 +10,7 @@ order. The undoing's replay notes them, and the rerun copies the notes.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Collection, Container, Sequence
 from functools import cached_property
 from typing import Final
 
@@ -22,6 +22,7 @@ from flowfabric.worker.attempt import Attempt, handled_error
 from flowfabric.worker.call_names import Use
 from flowfabric.worker.journal import DETOUR, Journal
 from flowfabric.worker.replay.sequencer import Sequencer
+from flowfabric.worker.replay.timers import EXPIRED
 
 NOTE_BYTES: Final = 256 * 1024
 """A further entry begins after so many."""
@@ -66,6 +67,8 @@ class Detours:
         self._numbers: Final[set[str]] = set()
         self._uses: Final[list[tuple[Use, BaseException | None]]] = []
         """Since the first error, each with the exception that was being handled."""
+        self._aside: Final[set[str]] = set()
+        """The numbers of branches that know of no failure. These keep their order unless a timer is forgotten."""
         self._forks: Final[dict[str, int]] = {}
         """By the names of failures, timeouts and cancels: the number of uses before."""
         self._in_branches: Final[dict[str, int]] = {}
@@ -107,7 +110,7 @@ class Detours:
         start = min((at for name, at in self._in_branches.items() if name in undone), default=len(self._uses))
         return [use for use, _ in self._uses[start:] if self._last_in_branch.get(use.plain, -1) >= start]
 
-    def use(self, plain: str, number: str) -> Use | None:
+    def use(self, plain: str, number: str, *, is_aside: bool = False) -> Use | None:
         """Note that the handler takes a numbered name. None before any error: digests take time."""
         is_first, handled = self.is_first(number), handled_error()
         self._numbers.add(number)
@@ -117,6 +120,8 @@ class Detours:
             self._last_in_branch[plain] = len(self._uses)
         if self._sequencer.is_ending:  # a leftover branch begins nothing, and may get another one's number
             return None
+        if is_aside:
+            self._aside.add(number)
         self._uses.append((use := Use(plain, number, is_first), handled))
         return use
 
@@ -154,15 +159,16 @@ class Detours:
                 group.clear()
 
     def notes(
-        self, epoch: int, forgotten: Iterable[str], errors: Sequence[BaseException | None]
+        self, epoch: int, forgotten: Collection[str], errors: Sequence[BaseException | None]
     ) -> list[StepDone]:
         """Return the entries for the detour that began at a forgotten name, or in handling one of the errors."""
         ids = {id(each) for each in errors if each is not None}
         starts = [self._forks[name] for name in forgotten if name in self._forks]
         starts += [at for at, (_, handled) in enumerate(self._uses) if id(handled) in ids]
-        return self.encode(
-            f"{DETOUR}{epoch}", [use for use, _ in self._uses[min(starts) :]] if starts else []
-        )
+        uses = [use for use, _ in self._uses[min(starts) :]] if starts else []
+        if not any(name.startswith(EXPIRED) for name in forgotten):
+            uses = [use for use in uses if use.number not in self._aside]
+        return self.encode(f"{DETOUR}{epoch}", uses)
 
     def encode(self, name: str, uses: Sequence[Use]) -> list[StepDone]:
         """Return the entries of a detour, unless earlier ones have all its names."""
