@@ -6,6 +6,7 @@ A fault that needs four certain things in one run is rare among all items, and f
 from __future__ import annotations
 
 import itertools
+import json
 import random
 from collections.abc import Callable
 
@@ -74,7 +75,8 @@ def draw(seed: str) -> list[Event]:
     chance = random.Random(f"{seed}/narrow")
     part, kinds = chance.choice(PARTS), ["retried", *chance.sample(list(OPTIONS), chance.randrange(3))]
     items = ["step", *chance.sample(FORMS, chance.randint(1, 3))]
-    items += chance.sample(LEAVES, chance.randint(1, 3)) + ["call"] * (chance.random() < 0.3)
+    items += chance.sample(LEAVES, chance.randint(1, 3))
+    items += [each for each in ("call", "collect") if chance.random() < 0.3]
     events = [{"act": "set_up", **each} for each in SETUPS if chance.random() < 0.2]
     if "spend" in items:
         kinds += PAID
@@ -85,6 +87,8 @@ def draw(seed: str) -> list[Event]:
     if is_crowded := part is _ordinary and chance.random() < 0.4:
         kinds = chance.sample(LIMITED, 2)
     runs = _runs(part, seed, kinds, items, RUNS * (1 + is_crowded))
+    if chance.random() < 0.7:  # the other branches go on after a failure that ends the attempt
+        runs = json.loads(json.dumps(runs).replace('"do": "collect"', '"do": "collect", "raises": 1'))
     return scenarios.vary(seed, [*events, *runs, *trouble])
 
 

@@ -23,7 +23,7 @@ WORK = (
     *("sleep", "wait", "callback", "inbox", "nested", "stream", "progress", "spend", "give"),
     *("first", "within", "race", "collect", "group", "again", "try"),
 )
-DISTURBING = ("fail", "delay", "back_off")
+DISTURBING = ("fail", "delay", "back_off", "idle")
 BRANCH = "@"
 
 
@@ -44,7 +44,7 @@ def draw_run(drawer: Drawer, run: str) -> list[Event]:
     branches = [
         json.loads(chance.choice(forms).replace(BRANCH, str(at))) for at in range(chance.randint(2, 5))
     ]
-    together = chance.choice(["gather", "gather", "group", "collect"])
+    together = chance.choice(favour(["gather", "gather", "group", "collect"]))
     if chance.random() < 0.3:
         items = chance.choice(branches)["items"]
         items.insert(chance.randrange(len(items)), {"do": "fail", "name": "failp", "times": 1, "once": 1})
