@@ -22,19 +22,9 @@ Part = Callable[[str, list[str], list[str]], list[Event]]
 RUNS = 8
 LEAVES = [each for each in ITEMS if each not in (*FORMS, "change")]
 TRAITS = (
-    *(
-        "blocking",
-        "undo",
-        "undo",
-        "failures",
-        "retries",
-        "leaks",
-        "is_refused",
-        "undo_failures",
-        "unique",
-        "keyed",
-    ),
-    *("unnamed", "at_once", "backoff", "signers", "deadline", "quota", "budget", "below", "is_joined"),
+    *("blocking", "retries", "leaks", "is_refused", "undo_failures", "unique", "keyed", "unnamed", "at_once"),
+    *("backoff", "signers", "deadline", "quota", "budget", "below", "is_joined"),
+    *("undo", "failures") * 3,
 )
 """The first fields of rare choices in `Drawer`."""
 LIMITED = ["capped", "tenant", "gated", "rated", "run_rated", "threaded", "special", *PAID]

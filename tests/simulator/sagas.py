@@ -425,7 +425,12 @@ def check_releases(outcome: Any, history: History) -> None:
         )
         if twice := [each for each in booked if released[each] > 1 and is_calm]:
             history.violate("a booking is released twice", sorted(twice), top.info.execution_id)
-        if lost := [each for each in booked - {*released, *_held_by(top)} if not may_stay(each)]:
+        held = {*_held_by(top)}
+        if top.info.kind == "workflow":  # a cancel may overtake the end of its member, which then stays
+            members = (outcome.runs[each] for each in ids)
+            sagas = (each for each in members if each.info.flow_id == top.info.execution_id)
+            held.update(booking for each in sagas for booking in _held_by(each))
+        if lost := [each for each in booked - {*released, *held} if not may_stay(each)]:
             history.violate("a booking is forgotten", sorted(lost), top.info.execution_id)
 
 
