@@ -94,8 +94,9 @@ class Branching:
         busy = self._start(beside | {key: item[key] for key in item.keys() & {"may_be_cut"}})
         try:
             return [await self._limited(item, inner, others[0] if others else inner), await busy]
-        except Exception:
-            self.note("leaves_behind")
+        except (Exception, asyncio.CancelledError) as error:
+            if isinstance(error, Exception) or "may_be_cut" in item:
+                self.note("leaves_behind")
             raise
 
     async def _limited(self, item: Item, inner: Item, other: Item) -> Any:
