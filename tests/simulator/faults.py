@@ -86,6 +86,8 @@ def _drain(machine: Any) -> None:
         if machine.worker is None:  # it is still connecting
             machine.die()
         else:
+            if machine.worker._stop_asked.is_set():
+                History.current.note("hurried", "")
             machine.worker.request_stop()
 
     Loop.current.call_soon(stop, context=machine.context())

@@ -205,6 +205,10 @@ def check_repeated_steps(outcome: Outcome, history: History) -> None:
         )
         is_drained = is_drained or (note.run, was.epoch) in stopped_in_pauses
         did_fit = ended_at and ended_at <= released.get((note.run, was.epoch), NEVER)  # a thread works on
+        # A second request to stop cancels at once, and may overtake the end of a thread.
+        did_fit = did_fit and all(
+            (each.by, each.t) != (was.by, ended_at) for each in history.notes["hurried"]
+        )
         if not is_drained or (did_fit and not was_delayed(ended_at, ended_at + 1, *NETWORK_FAULTS)):
             history.violate("a step runs again without a cause", (was, note), note.run)
 
