@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import threading
 from collections.abc import Iterator
 from functools import partial
@@ -10,7 +11,7 @@ from functools import partial
 import pytest
 from structlog.testing import capture_logs
 
-from flowfabric import App, Client, Context, SyncContext
+from flowfabric import App, Client, Context, StepFailed, SyncContext
 from flowfabric.contract import limits
 from flowfabric.contract.flow import FlowCancel
 from flowfabric.contract.ids import ExecutionId
@@ -122,10 +123,16 @@ async def gives_up_paying(ctx: Context, deed: str) -> None:
         await (await ctx.submit(books)).result()
     if deed.endswith("earlier"):
         await ctx.begin_anew(deed="none")
+    if deed == "later":
+        with contextlib.suppress(StepFailed):
+            await ctx.using(timeout=0.1).step("pay", pay)
+        await ctx.sleep("a moment", 0.2)
+        await ctx.undo("pay", refund)
+        raise ValueError("sold out")
     await ctx.using(timeout=0.1).step("pay", pay)
 
 
-@pytest.mark.parametrize("deed", ["own", "earlier", "called", "called earlier", "submitted"])
+@pytest.mark.parametrize("deed", ["own", "earlier", "called", "called earlier", "submitted", "later"])
 async def test_a_run_fails_beside_its_step_wherever_its_undo_functions_are(
     rig: Rig, deed: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

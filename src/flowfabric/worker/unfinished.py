@@ -10,11 +10,12 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from flowfabric.contract import limits
+from flowfabric.contract.execution_changes import ExecutionComplete
 from flowfabric.contract.flow_graph import is_member_id
 from flowfabric.contract.worker import MORE_UNFINISHED, UNFINISHED
 from flowfabric.deadlines import within
 from flowfabric.telemetry import log
-from flowfabric.worker.attempt import Attempt, log_fields
+from flowfabric.worker.attempt import Attempt, Ending, log_fields
 from flowfabric.worker.heartbeat import LeaseKeeper
 from flowfabric.worker.running import RunningAttempt
 
@@ -61,13 +62,15 @@ class Unfinished:
             for each in self._watched
         )
 
-    async def list_before_report(self, attempt: RunningAttempt, keeper: LeaseKeeper) -> None:
+    async def list_before_report(self, attempt: RunningAttempt, ending: Ending, keeper: LeaseKeeper) -> None:
         """Return when the steps of an ended attempt have ended, or the registry lists its run.
 
-        An undoing may begin at once after the report, also by a cancel or a caller's failure.
+        An undoing may begin at once after the report, also by a cancel or a caller's failure. Unless the run
+        has succeeded, its next start may register the first undo function.
         """
         self.watch(attempt)
-        if not (_has_undos(attempt) or (keeper.is_started and may_be_undone(attempt))):
+        is_exposed = may_be_undone(attempt) or not isinstance(ending, ExecutionComplete)
+        if not (_has_undos(attempt) or (keeper.is_started and is_exposed)):
             return
         await asyncio.wait(running_steps(attempt), timeout=MOMENT_S)
         self._update(attempt)
