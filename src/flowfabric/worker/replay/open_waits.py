@@ -37,6 +37,8 @@ FRAMEWORK_ROUNDS: Final = 200
 """Rounds of the event loop in which an agent or graph gets from one step to the next, before a wait stops it."""
 LIBRARY_GRACE_S: Final = 10.0
 """Time in which an agent or graph in a branch gets to its next step, before a wait stops it."""
+LOOK_AGAIN_MIN_S: Final = 0.05
+"""Else a wait that was nearly over would keep the event loop busy while an outage holds up the suspension."""
 _NO_SUCCESS: Final = (
     TerminalOutcome.FAILED,
     TerminalOutcome.CANCELLED,
@@ -98,8 +100,10 @@ class OpenWaits:
             how.cancel()
         self.consider()
         try:
-            while wait.look_after_s is not None and not how.done():
-                await asyncio.wait((how,), timeout=wait.look_after_s)
+            after_s = wait.look_after_s
+            while after_s is not None and not how.done():
+                await asyncio.wait((how,), timeout=after_s)
+                after_s = max(after_s, LOOK_AGAIN_MIN_S)
                 # Without steps the handler is about to be suspended, and looks would keep it from that.
                 if not how.done() and (runs_steps() or self._grace is not None):
                     return None
