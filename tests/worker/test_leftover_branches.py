@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -11,7 +12,7 @@ from flowfabric import App, Context, PermanentError, SyncContext
 from flowfabric.contract.execution import ResultFailed
 from flowfabric.contract.lane import LaneSetState
 from flowfabric.contract.lease import LeaseRevoke
-from flowfabric.contract.states import LaneState
+from flowfabric.contract.states import LaneState, PublicState
 from flowfabric.testing import Lab
 from flowfabric.worker import Worker
 from flowfabric.worker.replay import open_waits
@@ -161,3 +162,41 @@ async def test_a_cancel_at_a_replay_follows_the_stored_result(
     await run.signal("review")
     assert await run.result() == ["second", "cancelled"]
     assert happened == ["first", "second"]
+
+
+@app.task(retries=1, backoff="1s")
+async def registers_late(ctx: Context, slow: str, is_final: bool) -> None:
+    """One branch fails. Another one comes to a registration by its own timer, while a step still runs."""
+
+    async def branch() -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(2):
+                await {
+                    "step": lambda: ctx.step("quote", note, "quote", 1 if ctx.retry_count else 60),
+                    "wait": lambda: ctx.wait_for_signal("quote"),
+                    "sleep": lambda: note("slept", 1),
+                }[slow]()
+        await ctx.undo("hotel", lambda: happened.append("released"))
+        await ctx.step("hotel", note, "hotel")
+
+    async def refuse() -> None:
+        await note("refused", 0.5)
+        if not ctx.retry_count:
+            raise PermanentError("sold out") if is_final else ConnectionError("no answer")
+
+    await asyncio.gather(branch(), ctx.step("flight", refuse), ctx.step("car", note, "car", 5))
+
+
+@pytest.mark.parametrize("slow", ["step", "wait", "sleep"])
+async def test_the_undoing_finds_a_local_function_behind_a_late_timer(ff: Lab, slow: str) -> None:
+    run = ff.client.run((await ff.submit(registers_late, slow, True)).id)
+    await ff.advance(minutes=5)
+    assert (await run.describe()).undoing.public_state is PublicState.COMPLETED
+    assert happened.count("released") == 1
+
+
+async def test_a_retry_forgets_such_a_timer(ff: Lab) -> None:
+    run = await ff.submit(registers_late, "step", False)
+    await ff.advance(minutes=5)
+    await run.result()
+    assert happened == ["refused", "car", "refused", "quote", "hotel"]

@@ -2,6 +2,7 @@
 
 The pause holds branches up, so their time limits stand still, and sleeps are not stored. A limit above a running step
 holds. A step that the handler cuts off is given up as at any other time, with the timers that have just expired.
+After a failure, timers fire without an entry, unless a registration of `ctx.undo` follows them.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ class InPause:
         self._expired: Final[list[Timer]] = []
         """Timers that may still cut a step off."""
         self._rounds: int = 0
+        self._after_failure: Final[list[Timer]] = []
 
     def fire(self, timer: Timer, *, is_stored: bool) -> None:
         """Fire a timer without a turn, unless it stands still."""
@@ -36,7 +38,15 @@ class InPause:
             is_counting, self._rounds = bool(self._rounds), ROUNDS_BEFORE_PAUSE
             if not is_counting:
                 self._count_down()
+        elif timer.is_set and not is_stored and steps.finished is not None and steps.run.pause is None:
+            self._after_failure.append(timer)
         timer.fire()
+
+    def keep_after_failure(self) -> None:
+        """Store the timers since the handler's failure with the next entry. They are forgotten with that failure."""
+        if self._steps.run.why_cancelled is None:
+            self._steps.sequencer.expired += self._after_failure
+        self._after_failure.clear()
 
     def _count_down(self) -> None:
         self._rounds -= 1
