@@ -484,10 +484,13 @@ def was_tidied_in_a_drain(history: History, run: str) -> bool:
 
 def _may_not_undo(result: Any, outcome: Outcome, history: History) -> bool:
     """Whether code has changed, an operator has stopped an undoing or rerun a call, or a task ended as it failed."""
-    undoings = (run for run in outcome.runs.values() if UNDOES_TAG in run.info.tags)
+    undoings = [run for run in outcome.runs.values() if UNDOES_TAG in run.info.tags]
     is_unsure = "there may be more to undo, but the task raised" in result.message
     is_unsure |= "the task does not end, and works outside" in result.message and bool(history.notes["idles"])
     is_unsure |= sagas.REFUSAL in result.message or "Rerun this run when that has succeeded" in result.message
+    is_unsure |= "its function has failed before" in result.message and any(
+        sagas.REFUSAL in run.result.message for run in undoings if run.state == "failed"
+    )
     is_unsure |= "was rerun since" in result.message and any(map(outcome.was_rerun, outcome.runs))
     is_unsure |= "how local undoes" in result.message and any(
         was_tidied_in_a_drain(history, note.run) for note in history.notes["tidies"]
