@@ -169,8 +169,6 @@ def check_histories(outcome: Outcome, history: History) -> None:
         ):
             continue
         verdict = play_apart(note.history, task)
-        if history.counts[note.run, "note fails"] and "cannot be undone" in verdict.message:
-            continue  # the play ends with the task, before a branch that was left behind registers
         if history.counts[note.run, "note fails"] and "asks no more for" in verdict.message:
             continue  # a branch failed outside of steps, and the others cleaned up in steps
         if verdict.outcome == "unknown" and "runs again" in verdict.message and has_reruns:
