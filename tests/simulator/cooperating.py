@@ -17,7 +17,7 @@ from tests.simulator.loop import PROCESS, Loop, blocking
 COOPERATING = ("shield", "generate", "handshake", "pipeline", "hedge", "window", "tick", "tidy", "limit_each")
 
 
-def _step(item: Item, suffix: object, seconds: int = 0) -> Item:
+def own_step(item: Item, suffix: object, seconds: int = 0) -> Item:
     step = {"do": "step", "name": f"{item['name']}.{suffix}", "seconds": seconds}
     return step | ({"may_be_cut": 1} if "may_be_cut" in item else {})
 
@@ -27,7 +27,7 @@ class Cooperating(Branching):
 
     def cleanup_of(self, item: Item) -> Item:
         """Return the step of a `finally` block. One that the task itself may cut off can run at any time."""
-        return _step(item, "tidying" if "may_be_cut" in item else "cleanup")
+        return own_step(item, "tidying" if "may_be_cut" in item else "cleanup")
 
     async def do_try(self, item: Item) -> Any:
         """Go on if steps of the item have failed."""
@@ -90,7 +90,7 @@ class Cooperating(Branching):
 
         async def results() -> AsyncIterator[Any]:
             try:
-                yield await self.do(_step(item, "first", item["timeout"] - 1))
+                yield await self.do(own_step(item, "first", item["timeout"] - 1))
                 yield await self.do(item["items"][0])
                 self.note("may_clean", name=cleanup["name"])
             except Exception:
@@ -141,7 +141,7 @@ class Cooperating(Branching):
         async def consume() -> None:
             for number in range(len(item["items"])):
                 value = await queue.get()
-                await self.do(_step(item, f"use{number}", item["timeout"] - 1) | {"may_be_cut": 1})
+                await self.do(own_step(item, f"use{number}", item["timeout"] - 1) | {"may_be_cut": 1})
                 values.append([value, queue.qsize()])
 
         async with asyncio.TaskGroup() as group:
@@ -186,7 +186,7 @@ class Cooperating(Branching):
             while not branch.done() and ticks < 3:
                 ticks += 1
                 how = {1: "step", 2: "sleep", 3: "idle"}[item["timeout"]]
-                await self.do(_step(item, f"tick{ticks}", 1) | {"do": how})
+                await self.do(own_step(item, f"tick{ticks}", 1) | {"do": how})
             return [ticks, await branch]
         finally:
             branch.cancel()

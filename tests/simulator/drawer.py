@@ -10,6 +10,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from tests.simulator.cooperating import COOPERATING
+from tests.simulator.habits import HABITS
 from tests.simulator.tasks import BUDGET, OPTIONS, PAID, RENAMED, Item
 
 Event = dict[str, Any]
@@ -30,6 +31,7 @@ BRANCHING = (
     *("outlast", "background", "pool", *COOPERATING),
 )
 FORMS = [each for each in ITEMS if each in (*BRANCHING, "try", "hold", "again", "poll", "race", "threads")]
+FORMS += HABITS
 FREQUENT = {
     "cancel": 5,
     "rerun": 5,
@@ -180,7 +182,7 @@ class Drawer:
     def plan(self, depth: int, prefix: str) -> list[Item]:
         names = [name for name in self.items if name != "call" or depth < 2] or ["step"]
         count = self.chance.randint(1, 4 if depth == 0 else 2)
-        chosen = self.chance.choices(names, [ITEMS[name] for name in names], k=count)
+        chosen = self.chance.choices(names, [ITEMS.get(name, 2) for name in names], k=count)
         items = [self.item(do, f"{prefix}{index}", depth) for index, do in enumerate(chosen)]
         if self.chance.random() < 0.5 and any(
             "items" in each for each in items
@@ -209,7 +211,7 @@ class Drawer:
                 item |= maybe(0.3 * ("unique" not in item), keyed=[1])
                 if item["seconds"] > 1 and (lot := zlib.crc32(repr(item).encode()) % 6) < 3:
                     item["tidies"] = [0.002, 0.05, 0.3][lot]
-            case _ if do in BRANCHING:
+            case _ if do in (*BRANCHING, *HABITS):
                 inner = ["step"] * 9 + [
                     "nested",
                     "idle",
@@ -230,7 +232,7 @@ class Drawer:
                 if self.is_deep and depth == 0 and place.count(".") < 2:
                     inner += chance.choices(favour([each for each in BRANCHING if each != "gather"]), k=12)
                 inner += self.further_forms(place, depth)
-                count = 4 if do in ("pool", "window") else 2
+                count = 4 if do in ("pool", "window", "throttle", "batch") else 2
                 item["items"] = [
                     self.item(chance.choice(favour(inner)), f"{place}.{n}", depth) for n in range(count)
                 ]
@@ -239,7 +241,7 @@ class Drawer:
                     own = [item["items"][1], step | {"name": f"step{place}.3"}]
                     series = {"do": "series", "name": f"series{place}.4", "items": own}
                     item["items"] = [step | {"name": f"step{place}.2"}, series]
-                item |= maybe(do in ("first", "within", "outlast", *COOPERATING), timeout=[1, 2, 3])
+                item |= maybe(do in ("first", "within", "outlast", *COOPERATING, *HABITS), timeout=[1, 2, 3])
                 item |= maybe(0.5 * (do == "tidy"), by_first=[1])
                 item |= maybe(0.5 * (do == "collect"), in_turn=[1])
             case "try":

@@ -14,7 +14,8 @@ from tests.simulator import bursts, pipelines, scenarios, second_tries, successe
 from tests.simulator.clients import ON_NAMESPACES, ON_RUNS
 from tests.simulator.drawer import FAVOURITES, FORMS, ITEMS, SECONDS, Drawer, Event, draw_operation
 from tests.simulator.faults import FAULTS
-from tests.simulator.tasks import OPTIONS, PAID, RENAMED
+from tests.simulator.habits import HABITS
+from tests.simulator.tasks import OPTIONS, PAID, RENAMED, Item
 
 Part = Callable[[str, list[str], list[str]], list[Event]]
 """Draws from a seed, tasks and items. Most seeds give nothing."""
@@ -44,15 +45,25 @@ def _ordinary(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
 def _pipeline(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
     chance = random.Random(seed)
     events = pipelines.draw_run(Drawer(chance, kinds, items), "p")
+    if random.Random(repr(items)).random() < 0.5:
+        _fail_one_branch(chance, events[0]["plan"][0]["items"])
     for _ in range(chance.choice([0, 0, 1, 3])):
         operation = draw_operation(chance, ["rerun", "rerun", "cancel"])
         events.append({"act": "operate", "run": "p", "t": chance.uniform(5, 35), "ops": [operation]})
     return events
 
 
+def _fail_one_branch(chance: random.Random, branches: list[Item]) -> None:
+    """Add a step that fails while the others are anywhere in their work, and one that keeps the attempt open."""
+    failure = chance.choice([{"is_refused": 1}, {"failures": 1}])
+    branches.append({"do": "step", "name": "stepp.f", "seconds": chance.randrange(5)} | failure)
+    if chance.random() < 0.7:
+        branches.append({"do": "step", "name": "stepp.l", "seconds": chance.choice([3, 5, 7])})
+
+
 PARTS: list[Part] = [
     *[_ordinary] * 6,
-    *[_pipeline, second_tries.draw] * 2,
+    *[_pipeline, _pipeline, second_tries.draw] * 2,
     *(scenarios.draw_hammered, scenarios.draw_spared, scenarios.draw_revived, scenarios.draw_redone),
     scenarios.draw_stepwise,
     lambda seed, *_: scenarios.draw_sagas(seed),
@@ -65,6 +76,7 @@ def draw(seed: str) -> list[Event]:
     chance = random.Random(f"{seed}/narrow")
     part, kinds = chance.choice(PARTS), ["retried", *chance.sample(list(OPTIONS), chance.randrange(3))]
     items = ["step", *chance.sample(FORMS, chance.randint(1, 3))]
+    items += chance.sample(HABITS, chance.randrange(2))
     items += chance.sample(LEAVES, chance.randint(1, 3))
     items += [each for each in ("call", "collect") if chance.random() < 0.3]
     events = [{"act": "set_up", **each} for each in SETUPS if chance.random() < 0.2]

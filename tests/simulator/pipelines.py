@@ -11,6 +11,7 @@ import random
 from tests.simulator.branching import Item
 from tests.simulator.drawer import (
     FAVOURITES,
+    FORMS,
     Drawer,
     Event,
     draw_operation,
@@ -65,7 +66,7 @@ def draw_run(drawer: Drawer, run: str) -> list[Event]:
 
 
 def _draw_branch(drawer: Drawer) -> Item:
-    items, work = [], favour([*WORK, *(each for each in FAVOURITES.get() if each in DISTURBING)])
+    items, work = [], favour([*WORK, *(each for each in FAVOURITES.get() if each in (*DISTURBING, *FORMS))])
     for stage in range(drawer.chance.randint(1, 2)):
         place = f"p.{BRANCH}.{stage}"
         for number, do in enumerate(drawer.chance.choices(work, k=drawer.chance.randint(1, 2))):

@@ -28,6 +28,7 @@ from tests.simulator.clients import ON_NAMESPACES, ON_RUNS
 from tests.simulator.cooperating import COOPERATING
 from tests.simulator.drawer import ITEMS, JOINS, SECONDS, Drawer, Event, draw_operation
 from tests.simulator.faults import FAULTS
+from tests.simulator.habits import TIMED
 from tests.simulator.relays import draw_route
 from tests.simulator.scripted import draw_script
 from tests.simulator.tasks import OPTIONS, PAID, RENAMED, Item
@@ -35,7 +36,7 @@ from tests.simulator.tasks import OPTIONS, PAID, RENAMED, Item
 SUBMISSIONS, WIDE = 16, 9
 EXPOSED = {"deploy": [*RENAMED], "canary": ["careful", *RENAMED], "lossy_network": ["paid"]}
 """Tasks that a scenario with such a fault has more of."""
-LIMITED = {"first", "within", "outlast", "race", "again", *COOPERATING} - {"tick"}
+LIMITED = {"first", "within", "outlast", "race", "again", *COOPERATING, *TIMED} - {"tick"}
 """Items whose `timeout` is a time limit for their own items."""
 FAULTS_OF_SETUPS = (
     ("versions", "canary", 10),
@@ -83,7 +84,7 @@ def _with_deadlines(seed: str, events: list[Event]) -> list[Event]:
 
 def _has_group(item: Item) -> bool:
     """AnyIO polls while a cancelled `asyncio.TaskGroup` waits for a branch, so simulated time would stand still."""
-    return item["do"] in ("group", "pool", "handshake", "pipeline") or any(
+    return item["do"] in ("group", "pool", "handshake", "pipeline", "share", "batch") or any(
         map(_has_group, item.get("items", ()))
     )
 

@@ -29,7 +29,8 @@ from flowfabric.contract.policies import StreamPolicy
 from flowfabric.deadlines import shield_from_scopes
 from tests.simulator import relays, sagas
 from tests.simulator.branching import Item, cut
-from tests.simulator.cooperating import COOPERATING, Cooperating
+from tests.simulator.cooperating import COOPERATING
+from tests.simulator.habits import HABITS, Habits
 from tests.simulator.history import Fault, History
 from tests.simulator.loop import PROCESS, Thread, blocking, now, pause
 from tests.simulator.machine import Machine
@@ -148,7 +149,7 @@ def blocking_undo_effect(*args: Any) -> None:
     blocking(undo_effect(*args))
 
 
-class Interpreter(Cooperating):
+class Interpreter(Habits):
     """One start of a task function."""
 
     def __init__(self, ctx: Any, version: int, tenant: str, life: int) -> None:
@@ -201,9 +202,9 @@ class Interpreter(Cooperating):
             self.note("end", is_stopped=ctx.is_cancelled, reason=ctx.cancel_reason)
 
     async def do(self, item: Item) -> Any:
-        if self.is_plain and item["do"] in COOPERATING:
+        if self.is_plain and item["do"] in (*COOPERATING, *HABITS):
             item = item | {"do": "series"}
-        if item["do"] in ("within", "again", "race", "outlast", *COOPERATING):
+        if item["do"] in ("within", "again", "race", "outlast", *COOPERATING, *HABITS):
             self.note("limits")
         was_pausing = self.ctx._run.pause is not None
         try:
