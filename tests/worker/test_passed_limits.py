@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from contextlib import suppress
+from itertools import permutations
 from typing import Any
 
 import anyio
@@ -184,3 +185,29 @@ async def test_the_poll_of_a_library_is_no_event(ff: Lab, module: str, entries: 
     await run.result()
     steps = (await ff.backend.step.list(StepList(execution_id=run.id))).steps
     assert sum(each.name.startswith(EXPIRED) for each in steps) == entries
+
+
+@app.task
+async def pauses_beside(ctx: Context, order: tuple[int, ...], new: str) -> None:
+    async def limited() -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0):
+                await ctx.step("late", work, "late", 0)
+
+    async def begin() -> None:
+        await (ctx.step("a", work, "a", 0) if new == "step" else ctx.sleep("a", 1))
+
+    async def pause() -> None:
+        if not ctx.is_resumed:
+            await ctx.delay(2)
+
+    await asyncio.gather(*([limited, begin, pause][at]() for at in order))
+
+
+@pytest.mark.parametrize("order", [*permutations(range(3))], ids=str)
+@pytest.mark.parametrize("new", ["step", "sleep"])
+async def test_a_pause_does_not_wait_for_a_limit_that_stands_still(ff: Lab, order, new: str) -> None:
+    run = await ff.submit(pauses_beside, order, new)
+    await ff.advance(seconds=10)
+    assert await run.state == "completed"
+    assert called == Counter(a=new == "step")

@@ -42,6 +42,13 @@ class InPause:
             self._after_failure.append(timer)
         timer.fire()
 
+    async def wait_for_passed(self) -> None:
+        """Hold a new step or wait until passed limits have fired. A pause stops them, so the next start begins it."""
+        steps = self._steps
+        if not await steps.sequencer.timers.wait_for_passed(lambda: steps.run.pause is not None):
+            with steps.aside():
+                await steps.run.admit(begins=True)
+
     def keep_after_failure(self) -> None:
         """Store the timers since the handler's failure with the next entry. They are forgotten with that failure."""
         if self._steps.run.why_cancelled is None:

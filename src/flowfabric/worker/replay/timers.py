@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import traceback
 from collections import Counter, deque
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import groupby
 from types import FrameType
@@ -129,13 +129,19 @@ class Timers:
         if is_in_cancelled_scope():  # a step before this one has outlasted its cancel
             await asyncio.sleep(0)
 
-    async def wait_for_passed(self) -> None:
-        """Wait until the limits have fired that had passed when they were entered. They often cancel the caller."""
+    async def wait_for_passed(self, gives_up: Callable[[], bool] = bool) -> bool:
+        """Wait until the limits have fired that had passed when they were entered, and say whether they have.
+
+        They often cancel the caller.
+        """
         while self._passed:
-            if self._passed[0].is_set:
-                await asyncio.sleep(_LOOK_EVERY_S)  # a handle has no callback for its cancel
-            else:
+            if not self._passed[0].is_set:
                 self._passed.popleft()
+            elif gives_up():
+                return False
+            else:
+                await asyncio.sleep(_LOOK_EVERY_S)  # a handle has no callback for its cancel
+        return True
 
 
 def site_of(frames: Iterable[tuple[FrameType, int]]) -> Site | None:
