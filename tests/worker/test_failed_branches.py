@@ -213,3 +213,35 @@ async def test_a_forgotten_timer_swaps_no_numbers_in_silence(ff, collects, way, 
     )
     assert await run.result() == [0, 1, 2] or is_warned
     assert not is_warned or (way != "step" and seconds[0] <= seconds[1])
+
+
+@app.task
+async def notify_after(ctx: Context, text: str, seconds: int) -> str:
+    await ctx.step("send", sent.append, text)
+    await ctx.sleep("slow", seconds)
+    return text
+
+
+@app.task(retries=1)
+async def polls(ctx: Context, orders: list[str]) -> str:
+    """Calls that are made again in another order skip numbers. The retry finds them by arguments, and skips none."""
+
+    async def branch() -> str:
+        for turn, order in enumerate(orders):
+            calls = {name: ctx.call(notify_after, name, 5) for name in order}
+            await ctx.first(f"turn {turn}", **calls, tick=1)
+        await asyncio.gather(*(ctx.call(notify_after, name, 5) for name in orders[-1]))
+        return await ctx.call(notify_after, "last", 0)
+
+    failure, found = await asyncio.gather(work(ctx, "outside"), branch(), return_exceptions=True)
+    if failure is not None:
+        raise failure
+    return found
+
+
+@pytest.mark.parametrize(
+    "orders", [["ab"], ["ab", "ba"], ["ab", "ba", "ab"], ["abc", "cba"], ["abc", "bca"]], ids=str
+)
+async def test_calls_of_several_starts_are_one_detour(ff, orders) -> None:
+    assert await finish(ff, polls, orders) == ("last", [])
+    assert sorted(sent) == [*orders[0], "last"]

@@ -44,10 +44,13 @@ class _Earlier:
         groups = defaultdict[tuple[str, str], list[Use]](list)
         by_plain = defaultdict[str, list[list[Use]]](list)
         for entry in journal.kept.detours if journal.kept is not None else ():
-            if entry.name.startswith(BESIDE_FAILURE) and entry.attempt_index >= attempt_index:
-                continue  # else a call whose arguments vary would be made anew at each start
+            detour = entry.name.rpartition(".")[0]
+            if entry.name.startswith(BESIDE_FAILURE):
+                if entry.attempt_index >= attempt_index:
+                    continue  # else a call whose arguments vary would be made anew at each start
+                detour = f"{BESIDE_FAILURE}{entry.attempt_index}"  # each start has noted a part of it
             for use in msgspec.json.decode(entry.payload.data, type=list[Use]):
-                group = groups[entry.name.rpartition(".")[0], use.plain]
+                group = groups[detour, use.plain]
                 if not group:
                     by_plain[use.plain].append(group)
                 group.append(use)
