@@ -201,12 +201,12 @@ class Outcome:
         return any(name.startswith(EXPIRED) for each in stores for name in each.forget)
 
     def _has_swapped_with_a_warning(self, run: str) -> bool:
-        """Whether numbered steps have overtaken a branch whose timer ran anew at a retry, as the manual says."""
+        """Whether numbered steps have overtaken a branch whose timer or caught failure was forgotten, as the manual says."""
         history = self._history
         return (
             bool(history.counts[run, "note swapped"])
             and any(run in line and "got its number" in line for line in history.warnings)
-            and self.has_forgotten_timers(run)
+            and (self.has_forgotten_timers(run) or bool(history.counts[run, "note holds"]))
         )
 
     def may_swap_calls(self, run: str) -> bool:

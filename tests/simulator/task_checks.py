@@ -182,7 +182,7 @@ def check_repeated_steps(outcome: Outcome, history: History) -> None:
             released[end.run, end.epoch] = end.t
     delays = {
         (each.execution_id, each.fence.lease_epoch)
-        for each in history.requested("execution.delay")
+        for each in history.requested("execution.delay", "execution.wait_children")
         if each.fence
     }
     stopped_in_pauses = delays & {(end.run, end.epoch) for end in history.notes["end"] if end.is_stopped}
