@@ -300,7 +300,10 @@ def check_answers(outcome: Outcome, history: History) -> None:
     """A call returns the result of its own arguments."""
     for note in history.notes["answered"]:
         marks = {value[-1] for value in note.values if isinstance(value, list)} - {note.name, BY_OPERATOR}
-        if marks and outcome.knows_its_steps(note.run):
+        # A branch has failed outside of steps where it had got further before.
+        is_warned = marks and history.counts[note.run, "note fails"] and outcome.was_rerun(note.run)
+        is_warned = is_warned and any(note.run in line and "now gets" in line for line in history.warnings)
+        if marks and not is_warned and outcome.knows_its_steps(note.run):
             history.violate("a call gets the result of another", note, note.run)
 
 

@@ -245,3 +245,23 @@ async def polls(ctx: Context, orders: list[str]) -> str:
 async def test_calls_of_several_starts_are_one_detour(ff, orders) -> None:
     assert await finish(ff, polls, orders) == ("last", [])
     assert sorted(sent) == [*orders[0], "last"]
+
+
+@app.task
+async def goes_on_without(ctx: Context, failing: str) -> list[str]:
+    async def one(text: str) -> str:
+        if text == failing and "later" in sent:
+            raise ConnectionError("outside of steps")
+        return await ctx.call(notify, text)
+
+    found = await asyncio.gather(*map(one, "abc"), return_exceptions=True)
+    await ctx.step("mark", sent.append, "later")
+    await ctx.sleep("later", 1)
+    return [each for each in found if isinstance(each, str)]
+
+
+@pytest.mark.parametrize("failing", "abc")
+async def test_calls_take_no_stored_results_of_a_failed_branch_in_silence(ff, failing) -> None:
+    found, lines = await finish(ff, goes_on_without, failing)
+    is_warned = any("now gets another `text`" in line for line in lines)
+    assert is_warned == (found != [each for each in "abc" if each != failing]) == (failing != "c")

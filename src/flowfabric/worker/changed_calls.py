@@ -83,18 +83,25 @@ async def check_last_stored(
         return
     if run.is_resumed and (name == plain or _has_open_call(kept)):
         return
-    if len(found := members()) > 1:
-        return
-    child_id = call_id(run.lease.execution_id, kept.calls_since_ms, name)
+    if len(found := members()) == 1:
+        with steps.sequencer.hold():
+            await instantly(run, _check_stored(steps, name, found))
 
-    async def compare() -> None:
-        with suppress_refusal():  # retention has removed it
-            info = await run.reads.execution.read_info(ExecutionReadInfo(execution_id=child_id))
-            if info.public_state is PublicState.COMPLETED:  # else the result may be that of a second run
-                await warn_if_changed(steps, name, found, child_id)
 
-    with steps.sequencer.hold():
-        await instantly(run, compare())
+async def check_beside_failures(steps: Steps) -> None:
+    """Do the same at the end of a start, for the calls after a branch has failed outside of steps."""
+    for name, members in steps.failed_branches.find_doubtful():
+        if len(members) == 1 and name not in (await steps.journal.read()).undone:
+            await _check_stored(steps, name, members)
+
+
+async def _check_stored(steps: Steps, name: str, members: Sequence[FlowMember]) -> None:
+    run = steps.run
+    child_id = call_id(run.lease.execution_id, (await steps.journal.read()).calls_since_ms, name)
+    with suppress_refusal():  # retention has removed it
+        info = await run.reads.execution.read_info(ExecutionReadInfo(execution_id=child_id))
+        if info.public_state is PublicState.COMPLETED:  # else the result may be that of a second run
+            await warn_if_changed(steps, name, members, child_id)
 
 
 def _has_open_call(kept: StoredJournal) -> bool:
@@ -131,7 +138,7 @@ def describe_change(name: str, change: str) -> str:
     return (
         f"{name!r} was called before the task started again, and now gets {change}: what is not the same at each "
         'start, as the time, has to come from a step, as in `until=await ctx.step("until", time.time)`. '
-        "Calls in a loop need a fixed order, as of `sorted(items)`"
+        "Calls in a loop need a fixed order, as of `sorted(items)`. In branches, code that may fail needs a step"
     )
 
 

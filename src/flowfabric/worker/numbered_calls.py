@@ -89,7 +89,9 @@ async def call_by_name(
                 is_other, known = True, same
         if use is not None:
             _describe(use, known, digests, members)
-        steps.failed_branches.note_call(known, partial(_describe, beside, known, digests, members))
+        steps.failed_branches.note_call(
+            known, plain, members, partial(_describe, beside, known, digests, members)
+        )
         steps.calls.in_use.add(used := known)
         steps.calls.pairs[plain].begin(known, steps.run.branches)
         if passed:
