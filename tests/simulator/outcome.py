@@ -201,7 +201,7 @@ class Outcome:
         return any(name.startswith(EXPIRED) for each in stores for name in each.forget)
 
     def _has_swapped_with_a_warning(self, run: str) -> bool:
-        """Whether numbered steps have overtaken a branch whose timer or caught failure was forgotten, as the manual says."""
+        """Whether numbered steps have overtaken a branch with a forgotten timer or failure, as the manual says."""
         history = self._history
         return (
             bool(history.counts[run, "note swapped"])
