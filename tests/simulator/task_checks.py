@@ -446,6 +446,9 @@ def check_errors(outcome: Outcome, history: History) -> None:
             is_over = loss_reason(error) is not None or "this attempt has ended" in str(error)
             is_away = isinstance(error, TRANSIENT) or getattr(error, "kind", "") in TRANSIENT_NAMES
             is_over = is_over or (is_away and _is_dropped(history, note))
+            is_own |= isinstance(error, TimeoutError) and any(  # it has the number of a step that was cut off
+                note.run in line and "was undone, and is not done again" in line for line in history.warnings
+            )
             if not (is_own or is_of_step or is_over):
                 history.violate(f"a task gets {type(error).__name__}", (error, note), note.run)
     for run_id, run in outcome.runs.items():

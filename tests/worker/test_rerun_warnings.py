@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 
 import pytest
 
@@ -101,6 +102,43 @@ async def test_a_warning_names_a_race_that_the_rerun_has_changed(ff) -> None:
     await ff.advance(minutes=1)
     (line,) = [str(each) async for each in run.log(follow=False) if "is new" in str(each)]
     assert "repeating undone work has changed a race" in line
+
+
+@app.task
+async def limited(ctx: Context, way: str, how: str) -> None:
+    await ctx.step("before", len, "")
+
+    async def both_parts() -> None:
+        await (ctx.call(hotel) if way == "call" else both(ctx, "hotel"))
+        await ctx.step("slow", asyncio.sleep, 60)
+
+    with contextlib.suppress(TimeoutError):
+        if how == "wait_for":
+            await asyncio.wait_for(both_parts(), 5)
+        else:
+            async with asyncio.timeout(5):
+                await both_parts()
+    await ctx.wait_for_signal("confirmed")
+
+
+@pytest.mark.parametrize("how", ["timeout", "wait_for"])
+@pytest.mark.parametrize("way", ["call", "step"])
+async def test_a_warning_names_undone_work_that_a_stored_time_limit_cuts_off(ff, way: str, how: str) -> None:
+    run = ff.client.run((await ff.submit(limited, way, how)).id)
+    await ff.advance(seconds=10)
+    await run.cancel()
+    await ff.advance(minutes=1)
+    assert "book hotel" in happened and len(happened) == 2
+    await run.rerun()
+    await ff.advance(minutes=1)
+    lines = [str(each) async for each in run.log(follow=False)]
+    assert happened[2:] == [] and any("'hotel' was undone, and is not done again" in each for each in lines)
+
+    await run.cancel()
+    await ff.advance(minutes=1)
+    await run.rerun(from_step="before")
+    await ff.advance(minutes=1)
+    assert happened[2:] == ["book hotel"]
 
 
 async def reserve(ctx: Context) -> None:

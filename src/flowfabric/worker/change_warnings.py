@@ -56,6 +56,12 @@ def warn(run: Attempt, error: BaseException | None) -> None:
             break
     if steps.sequencer.outrun and not kept.repeated:
         _warn_of_lost_race(steps, kept)
+    cut_off = (steps.calls.by_key.get(name, name) for name in steps.sequencer.outrun)
+    if name := next((name for name in cut_off if name in kept.repeated and name in kept.undone), None):
+        TaskLog(run).warning(
+            f"{name!r} was undone, and is not done again: a time limit or race around it had ended before the rerun. "
+            "To repeat it, rerun from an earlier step"
+        )
     if kept.repeated.intersection(steps.new) - steps.names:
         return  # the task may come to the rest when its undone work has ended
     for are_waits, begun in ((False, steps.new), (True, steps.new_waits)):
