@@ -144,6 +144,26 @@ async def in_turn(ctx: Context) -> None:
     await asyncio.gather(branch("a"), branch("b"), follows(is_done.wait), follows(queue.get))
 
 
+async def in_turn_by_anyio(ctx: Context) -> None:
+    send, receive = anyio.create_memory_object_stream()
+    full, unread = anyio.create_memory_object_stream()
+
+    async def branch(lock: Any, name: str) -> None:
+        async with lock:
+            await ctx.wait_for_signal(name)
+
+    async def follows(source: Any, *arguments: Any) -> None:
+        await source(*arguments)
+
+    locks = anyio.Lock(), anyio.Semaphore(1), anyio.CapacityLimiter(1), anyio.Condition()
+    with send, receive, full, unread:
+        await asyncio.gather(
+            *(branch(lock, f"{name}{at}") for at, lock in enumerate(locks) for name in "ab"),
+            *map(follows, (anyio.Event().wait, receive.receive, receive.__anext__)),
+            follows(full.send, 1),
+        )
+
+
 async def in_a_librarys_loop(ctx: Context) -> None:
     async with anyio.create_task_group() as group:
         group.start_soon(anyio.sleep_forever)
@@ -159,7 +179,7 @@ async def chooses(ctx: Context) -> None:
     await ctx.first("f", a=ctx.wait_for_signal("review"), b=ctx.call(asks), late="1d")
 
 
-@pytest.mark.parametrize("body", [in_turn, in_a_librarys_loop, with_its_own_limit, chooses])
+@pytest.mark.parametrize("body", [in_turn, in_turn_by_anyio, in_a_librarys_loop, with_its_own_limit, chooses])
 async def test_branches_that_only_wait_are_not_named(ff: Lab, body: Any) -> None:
     """Nor are a library's own tasks."""
     assert await log_of(ff, body) == []

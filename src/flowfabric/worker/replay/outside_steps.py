@@ -34,6 +34,8 @@ _WAITS_FOR_BRANCHES: Final = (
     "contextlib",
 )
 """Modules in which a branch waits for other branches, except in `asyncio.sleep`."""
+_WAITS_OF_ANYIO: Final = ("Event.", "Lock.", "Semaphore.", "Condition.", "CapacityLimiter.", "MemoryObject")
+"""The same for the classes of AnyIO."""
 
 
 def warn_if_cut_off(
@@ -97,6 +99,12 @@ def _work_of(task: Task, app: str, *, is_main: bool, has_waiting_branch: bool) -
     if inner[0].f_code is asyncio.sleep.__code__:
         return f"asyncio.sleep{place}"
     package = module.partition(".")[0]
+    if any(
+        module_of(frame).startswith("anyio.") and frame.f_code.co_qualname.startswith(_WAITS_OF_ANYIO)
+        for frame in inner[:2]
+        if package == "anyio"
+    ):
+        return ""
     # Without a frame of the program it is a library's background task. An agent's loop waits for its own branches.
     if not place or module.startswith(_WAITS_FOR_BRANCHES) or (package != "asyncio" and has_waiting_branch):
         return ""
