@@ -18,6 +18,18 @@ OPTIONAL = (
     "reserve",
     "signers",
     "policy",
+    *("keyed", "tidies", "leaks", "undo_failures"),
+)
+OF_ANY_LENGTH = (
+    "series",
+    "gather",
+    "group",
+    "collect",
+    "within",
+    "as_completed",
+    "pool",
+    "window",
+    "throttle",
 )
 
 
@@ -57,17 +69,19 @@ def shrink(
 
 
 def _simpler(value: Any, *, may_shorten: bool = False) -> Iterator[Any]:
-    """Yield a value with one part less, at any depth."""
+    """Yield a value with one part less, at any depth. An item also gives way to each of its inner ones."""
     if isinstance(value, list):
+        for index in range(len(value) * may_shorten):
+            yield value[:index] + value[index + 1 :]
         for index, each in enumerate(value):
-            if may_shorten:
-                yield value[:index] + value[index + 1 :]
             for less in _simpler(each, may_shorten=isinstance(each, list)):
                 yield [*value[:index], less, *value[index + 1 :]]
     elif isinstance(value, dict):
+        yield from value.get("items", ())
         for name, each in value.items():
             if name in OPTIONAL:
                 yield {key: kept for key, kept in value.items() if key != name}
             elif name in LISTS:
-                for less in _simpler(each, may_shorten=name in ("plan", "before", "ops", "route")):
+                is_long = name == "items" and value["do"] in OF_ANY_LENGTH and len(each) > 1
+                for less in _simpler(each, may_shorten=is_long or name in ("plan", "before", "ops", "route")):
                     yield value | {name: less}
