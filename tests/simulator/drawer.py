@@ -232,7 +232,7 @@ class Drawer:
                 if self.is_deep and depth == 0 and place.count(".") < 2:
                     inner += chance.choices(favour([each for each in BRANCHING if each != "gather"]), k=12)
                 inner += self.further_forms(place, depth)
-                count = 4 if do in ("pool", "window", "throttle", "batch") else 2
+                count = 4 if do in ("pool", "window", "throttle", "batch", "quorum") else 2
                 item["items"] = [
                     self.item(chance.choice(favour(inner)), f"{place}.{n}", depth) for n in range(count)
                 ]

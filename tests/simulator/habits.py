@@ -8,13 +8,14 @@ from typing import Any
 
 from flowfabric import StepFailed
 from tests.simulator.branching import Item, cut
-from tests.simulator.cooperating import Cooperating, own_step
+from tests.simulator.cooperating import own_step
+from tests.simulator.primitives import TIMED_PRIMITIVES, UNTIMED_PRIMITIVES, Primitives
 
-TIMED = ("batch", "extend", "bound", "settle")
-HABITS = ("abort", "throttle", "wrap", "fall_back", "beat", "share", *TIMED)
+TIMED = ("batch", "extend", "bound", "settle", *TIMED_PRIMITIVES)
+HABITS = ("abort", "throttle", "wrap", "fall_back", "beat", "share", *UNTIMED_PRIMITIVES, *TIMED)
 
 
-class Habits(Cooperating):
+class Habits(Primitives):
     """A part of `tasks.Interpreter`. An item's `timeout` also chooses among the forms of its idiom."""
 
     async def do_abort(self, item: Item) -> Any:

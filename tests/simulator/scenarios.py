@@ -38,6 +38,10 @@ EXPOSED = {"deploy": [*RENAMED], "canary": ["careful", *RENAMED], "lossy_network
 """Tasks that a scenario with such a fault has more of."""
 LIMITED = {"first", "within", "outlast", "race", "again", *COOPERATING, *TIMED} - {"tick"}
 """Items whose `timeout` is a time limit for their own items."""
+GROUPS = (
+    *("group", "pool", "handshake", "pipeline", "share", "batch"),
+    *("meet", "crawl", "lock", "quorum", "end_group"),
+)
 FAULTS_OF_SETUPS = (
     ("versions", "canary", 10),
     ("encrypted", "new_key", 40),
@@ -77,6 +81,8 @@ def _with_deadlines(seed: str, events: list[Event]) -> list[Event]:
             item["counts_from"] = chance.choice(["start", "attempt"])
         elif item.get("do") == "within" and scopes.random() < 0.5 and not _has_group(item):
             item["by_anyio"] = 1
+        elif item.get("do") in ("scope", "channel") and _has_group(item):
+            item["do"] = "group"
         return item
 
     return json.loads(json.dumps(events), object_hook=fix)
@@ -84,9 +90,7 @@ def _with_deadlines(seed: str, events: list[Event]) -> list[Event]:
 
 def _has_group(item: Item) -> bool:
     """AnyIO polls while a cancelled `asyncio.TaskGroup` waits for a branch, so simulated time would stand still."""
-    return item["do"] in ("group", "pool", "handshake", "pipeline", "share", "batch") or any(
-        map(_has_group, item.get("items", ()))
-    )
+    return item["do"] in GROUPS or any(map(_has_group, item.get("items", ())))
 
 
 def _offbeat(chance: random.Random, event: Event) -> Event:
