@@ -127,3 +127,35 @@ async def test_a_function_that_only_a_failed_attempt_came_to(ff, monkeypatch, st
     await ff.advance(seconds=1)
     seats = [f"release seat {number}" for number in reversed(range(before))]
     assert undone() == ["release flight", "release lounge", *seats]
+
+
+replays = []
+
+
+@app.task
+async def hotel(ctx: Context) -> None:
+    await ctx.step("hotel", book, "hotel")
+    await ctx.undo("hotel", release, "hotel")
+
+
+@app.task
+async def varying(ctx: Context, first_knows: bool) -> None:
+    """Its replays differ, as during a deploy. The undoing starts again after each call."""
+    await ctx.call(hotel.using(name="earlier"))
+    await ctx.call(hotel)
+    if ctx._run.is_past:
+        replays.append(ctx)
+        if (len(replays) == 1) == first_knows:
+            await ctx.undo("hotel", release, "hotel by the caller")
+    await ctx.undo("receipt", len, "")
+    await ctx.wait_for_signal("confirmed")
+
+
+@pytest.mark.parametrize(("first_knows", "first"), [(True, "hotel by the caller"), (False, "hotel")])
+async def test_a_call_is_undone_in_one_way_if_replays_differ(ff, first_knows: bool, first: str) -> None:
+    replays.clear()
+    run = ff.client.run((await ff.submit(varying, first_knows)).id)
+    await run.cancel()
+    await ff.advance(minutes=1)
+    assert len(replays) > 1 and undone() == [f"release {first}", "release hotel"]
+    assert (await run.describe()).undoing.public_state.value == "completed"

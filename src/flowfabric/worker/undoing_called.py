@@ -23,7 +23,7 @@ from flowfabric.contract.execution import (
 from flowfabric.contract.flow import MemberInfo
 from flowfabric.contract.flow_graph import FlowMember
 from flowfabric.contract.ids import ExecutionId
-from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG
+from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG, end_key
 from flowfabric.contract.states import TERMINAL_STATES, PublicState
 from flowfabric.contract.step import UNDOER
 from flowfabric.worker import calls
@@ -31,6 +31,7 @@ from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.errors import HandlerError, PermanentError, reduce_without_init
 from flowfabric.worker.flow_members import RawTask
 from flowfabric.worker.former_holders import LOOK_AGAIN_S
+from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.members import read_members, tasks_in
 from flowfabric.worker.steps import steps_of
 from flowfabric.worker.undo import undoer_of
@@ -70,6 +71,15 @@ class Call(msgspec.Struct, frozen=True):
     def is_covered_by(self, record: UndoRecord | None) -> bool:
         """Say whether another undoing has undone it by a function of its caller, and not by its tasks."""
         return record is not None and not self.former and record.undoing_id not in self.earlier_undoings
+
+    def name_task(self, name: str, number: int) -> str:
+        """Return the name of the call that undoes one of its tasks."""
+        return f"{name}: {self.tasks[number].kind}" + ("" if len(self.tasks) == 1 else f" {number}")
+
+    def has_begun(self, name: str, own: StoredJournal, attempt_index: int) -> bool:
+        """Say whether an undoing's journal has a call for one of its tasks that is under way or has ended."""
+        calls = (f"{name}: all", *(self.name_task(name, number) for number in range(len(self.tasks))))
+        return any(each in own.steps or end_key(each, attempt_index) in own.waitpoints for each in calls)
 
 
 async def find_calls(
@@ -168,15 +178,18 @@ def _may_have_deeds(task: MemberInfo) -> bool:
 async def undo_called(run: Attempt, called: Call, name: str) -> None:
     """Undo the tasks of a call, the last one first, or all at once if none has waited for another."""
     failures: list[HandlerError] = []
+    own = await steps_of(run).journal.read()
+    if name in own.steps and not called.has_begun(name, own, run.lease.attempt_index):
+        return  # at an earlier start, the replay has found a function of the caller for it
     if any(each.public_state is not PublicState.COMPLETED for each in called.tasks):
         raise await run.pause_until(LOOK_AGAIN_S)  # such tasks undo their own deeds, or still run
 
     async def undo(number: int) -> None:
-        info, place = called.tasks[number], "" if len(called.tasks) == 1 else f" {number}"
+        info = called.tasks[number]
         try:
             member = await _undoer(run, called, info)
             await calls.call(
-                steps_of(run), f"{name}: {info.kind}{place}", lambda: (member,), RawTask(info.kind)
+                steps_of(run), called.name_task(name, number), lambda: (member,), RawTask(info.kind)
             )
         except HandlerError as error:
             failures.append(error)
