@@ -12,6 +12,8 @@ import pytest
 
 from flowfabric import App, Context, PermanentError, StepFailed
 from flowfabric.client.facade import Client
+from flowfabric.client.merged_results import read_result
+from flowfabric.contract.errors import ExecutionNotFound
 from flowfabric.contract.execution import ExecutionList
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.states import PublicState
@@ -323,3 +325,23 @@ async def test_a_check_sees_a_caller_between_the_end_of_its_call_and_the_result(
         called=tuple(msgspec.structs.replace(each, end=None) for each in history.called),
     )
     assert (await asyncio.to_thread(play, history, album)).outcome == "goes_on"
+
+
+@pytest.mark.parametrize("is_mapped", [False, True])
+@pytest.mark.parametrize("change", ["rerun", "removal"])
+async def test_a_history_is_read_while_its_call_changes(
+    ff, monkeypatch, is_mapped: bool, change: str
+) -> None:
+    run = await ff.client.submit(publish, is_mapped=is_mapped)
+    await ff.advance(seconds=10)
+    (called,) = (await ff.backend.execution.list(ExecutionList(kind="proof"))).executions
+
+    async def read_late(stores, command):
+        if change == "removal":
+            raise ExecutionNotFound
+        await ff.client.run(called.execution_id).rerun()
+        return await read_result(stores, command)
+
+    monkeypatch.setattr("flowfabric.worker.history.read_result", read_late)
+    history = await read_history(ff.backend, run.id, 0)
+    assert [each.end for each in history.called] == [None] * (change == "rerun")

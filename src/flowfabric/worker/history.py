@@ -6,6 +6,7 @@ It can be played to other code without a store.
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Final, Literal
 
 import msgspec
@@ -14,7 +15,7 @@ from flowfabric.client.merged_results import read_context, read_result
 from flowfabric.contract import ids, limits
 from flowfabric.contract.attempt import AttemptList
 from flowfabric.contract.backend import Stores
-from flowfabric.contract.errors import Misuse
+from flowfabric.contract.errors import ExecutionNotFound, ExecutionNotTerminal, Misuse
 from flowfabric.contract.execution import (
     ExecutionDescribe,
     ExecutionInfo,
@@ -169,7 +170,13 @@ async def _read_called(stores: Stores, execution_id: ExecutionId, journal: Journ
 
     every = await read_members(stores, execution_id)
     members = [each for each in every if is_found(each.name, each.execution)][:CALLED_MAX]
-    return tuple(await asyncio.gather(*(_read_one(stores, each, kept, large) for each in members)))
+
+    async def read(member: MemberInfo) -> Call | None:
+        with suppress(ExecutionNotFound):  # retention has removed it just now
+            return await _read_one(stores, member, kept, large)
+        return None
+
+    return tuple(filter(None, await asyncio.gather(*map(read, members))))
 
 
 async def _read_one(stores: Stores, member: MemberInfo, kept: set[str], large: set[str]) -> Call:
@@ -186,7 +193,8 @@ async def _read_one(stores: Stores, member: MemberInfo, kept: set[str], large: s
     )
     has_ended = bool(members) if is_in_members else execution.public_state in TERMINAL_STATES
     if member.name not in kept and has_ended:
-        end = await read_result(stores, ExecutionReadResult(execution_id=execution.execution_id))
+        with suppress(ExecutionNotTerminal):  # it has been rerun just now
+            end = await read_result(stores, ExecutionReadResult(execution_id=execution.execution_id))
     return Call(execution_id=execution.execution_id, name=member.name, input=found, end=end, members=members)
 
 
@@ -201,6 +209,9 @@ async def _read_ends(stores: Stores, flow_id: ExecutionId) -> tuple[Member, ...]
     if any(each.execution.public_state not in TERMINAL_STATES for each in tasks):
         return ()
     found: list[Member] = []
-    for start in range(0, len(tasks), AT_ONCE):
-        found += await asyncio.gather(*map(read, tasks[start : start + AT_ONCE]))
+    try:
+        for start in range(0, len(tasks), AT_ONCE):
+            found += await asyncio.gather(*map(read, tasks[start : start + AT_ONCE]))
+    except ExecutionNotTerminal:  # one has been rerun just now
+        return ()
     return tuple(found)
