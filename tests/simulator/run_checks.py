@@ -389,6 +389,23 @@ def _is_of_newer_code(history: History, note: Any) -> bool:
     return all(each.version != note.version for each in starts)
 
 
+def _find_due(history: History) -> dict[str, list[str]]:
+    """Name the finished steps of each run whose registrations began before a report of their start, as of a pause."""
+    reports = history.called(
+        "execution.delay", "execution.fail", "execution.wait_children", "suspension.suspend"
+    )
+    reported_at = {
+        (call.command.execution_id, call.command.fence.lease_epoch): call.began
+        for call in reports
+        if call.is_ok and call.command.fence and getattr(call.command, "category", "") != "attempt_timeout"
+    }
+    found = defaultdict(list)
+    for note in history.notes["promising"]:
+        if note.is_due and note.t < reported_at.get((note.run, note.epoch), 0):
+            found[note.run].append(note.name)
+    return found
+
+
 def check_undoing(outcome: Outcome, history: History) -> None:
     """All that a failed run promised to undo is undone, the last first. Nothing of a successful run is."""
     names: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
@@ -404,8 +421,9 @@ def check_undoing(outcome: Outcome, history: History) -> None:
                 first_at[note.run, event, note.name] = unknown if is_replayed else note.t
                 names[note.run][event].append(note.name)
     submitted, by_callers = history.submitted_by_tasks(outcome), _undone_by_callers(history)
+    due = _find_due(history)
     for run, of_run in names.items():
-        promised, undone = of_run["promised"], of_run["undone"]
+        promised, undone = [*of_run["promised"], *due[run]], of_run["undone"]
         is_to_be_undone = _is_to_be_undone(outcome, submitted, by_callers, run)
         if is_to_be_undone is False and undone:
             history.violate("a successful run is undone", undone, run)

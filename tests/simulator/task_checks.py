@@ -446,9 +446,7 @@ def check_errors(outcome: Outcome, history: History) -> None:
             is_over = loss_reason(error) is not None or "this attempt has ended" in str(error)
             is_away = isinstance(error, TRANSIENT) or getattr(error, "kind", "") in TRANSIENT_NAMES
             is_over = is_over or (is_away and _is_dropped(history, note))
-            is_own |= isinstance(error, TimeoutError) and any(  # it has the number of a step that was cut off
-                note.run in line and "was undone, and is not done again" in line for line in history.warnings
-            )
+            is_own |= isinstance(error, TimeoutError) and _has_other_numbers(outcome, history, note.run)
             if not (is_own or is_of_step or is_over):
                 history.violate(f"a task gets {type(error).__name__}", (error, note), note.run)
     for run_id, run in outcome.runs.items():
@@ -457,6 +455,12 @@ def check_errors(outcome: Outcome, history: History) -> None:
             is_excused = run.result.category == "not_undone" and _may_not_undo(run.result, outcome, history)
             if not is_excused:
                 history.violate(f"a run fails as {run.result.category}", run.result, run_id)
+
+
+def _has_other_numbers(outcome: Outcome, history: History, run: str) -> bool:
+    """Whether a numbered step may get the name of one that a time limit has cut off."""
+    is_warned = any(run in line and "was undone, and is not done again" in line for line in history.warnings)
+    return is_warned or not outcome.knows_its_steps(run)
 
 
 def _is_answer(error: object) -> bool:

@@ -281,7 +281,8 @@ class Interpreter(Habits):
         name = item["name"]
         is_renamed = self.version > 1 and item["do"] == "step"
         own, renamed = (name, {}) if not is_renamed else (f"{name}-renamed", {"formerly": name})
-        self.note("promising", name=name)
+        is_due = item["undo"] == "after" and "may_be_cut" not in item and not self.ctx._run.is_leaving
+        self.note("promising", name=name, is_due=is_due and not self.ctx._run.is_past)
         drifts = "keyed" in item and function is not local and self.ctx._run.is_past  # as a random key does
         if drifts:
             self.note("drifts")

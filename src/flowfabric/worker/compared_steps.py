@@ -10,6 +10,7 @@ from flowfabric.contract.step import StepInfo
 from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.journal import Journal
 from flowfabric.worker.replay.large_results import ReadCall
+from flowfabric.worker.replay.turns import LAST
 from flowfabric.worker.step_records import name_given_up
 from flowfabric.worker.steps import Steps
 
@@ -41,6 +42,10 @@ class ComparedSteps(Steps):
             return await super().begin(name)
         finally:
             self._ended.append(name)
+
+    async def let_branches_catch_up(self) -> None:
+        """Hold a pause back until all branches have their stored results. Their steps may have ended during it."""
+        await self.sequencer.wait("", LAST)
 
     def find_new(self, steps: Mapping[str, StepInfo]) -> list[str]:
         """Name the requested steps that the journal does not know, also if the handler has cancelled them since."""
