@@ -6,6 +6,7 @@ It can be played to other code without a store.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, Literal
 
@@ -98,6 +99,8 @@ async def read_history(stores: Stores, execution_id: ExecutionId, now_ms: int) -
 
     Refuses: `execution_not_found`.
     """
+    # Before the journal: without the entries that have led to a call, the handler may give its number to another one.
+    members = await read_members(stores, execution_id)
     snapshot, context, journal = await asyncio.gather(
         stores.execution.describe(ExecutionDescribe(execution_id=execution_id)),
         read_context(stores, ExecutionReadContext(execution_id=execution_id)),
@@ -124,7 +127,7 @@ async def read_history(stores: Stores, execution_id: ExecutionId, now_ms: int) -
         read_at_ms=now_ms,
         input=context.input,
         journal=journal,
-        called=await _read_called(stores, execution_id, journal) if snapshot.child_count else (),
+        called=await _read_called(stores, execution_id, journal, members),
         failure=await _read_failure(stores, snapshot),
         undoes=await _read_undone(stores, snapshot, now_ms),
     )
@@ -159,7 +162,9 @@ async def _read_failure(stores: Stores, snapshot: ExecutionSnapshot) -> str:
     return next((each.failure.message for each in reversed(attempts) if each.failure is not None), "")
 
 
-async def _read_called(stores: Stores, execution_id: ExecutionId, journal: Journal) -> tuple[Call, ...]:
+async def _read_called(
+    stores: Stores, execution_id: ExecutionId, journal: Journal, every: Sequence[MemberInfo]
+) -> tuple[Call, ...]:
     """Read the calls that the handler can still find: not those from before it began anew, or before a whole rerun."""
     kept, since_ms = {step.name for step in journal.steps}, journal.calls_since_ms
     large = {name for name, step in with_large_calls(journal.steps).items() if is_large_call(step)}
@@ -168,7 +173,6 @@ async def _read_called(stores: Stores, execution_id: ExecutionId, journal: Journ
         is_current = run.created_at_ms > since_ms or run.execution_id == call_id(execution_id, since_ms, name)
         return name != UNDOER and (is_current or name in large)  # a rerun may go back to an earlier life
 
-    every = await read_members(stores, execution_id)
     members = [each for each in every if is_found(each.name, each.execution)][:CALLED_MAX]
 
     async def read(member: MemberInfo) -> Call | None:
