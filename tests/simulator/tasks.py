@@ -263,7 +263,6 @@ class Interpreter(Habits):
         except StepFailed as failed:
             if not item.get("catch"):
                 raise
-            self.note("catches")
             return self._see(item, failed, "failed")
         if "unique" in item and not value.startswith(f"{name}#"):
             self.note("swapped", name=name, value=value)

@@ -180,6 +180,12 @@ async def takes_turns(ctx: Context, ways: list[tuple[str, int]], collects: bool)
         if ctx.retry_count == 0:
             raise ConnectionError("no answer")
 
+    async def recover(seconds: int) -> None:
+        if "tried" not in sent:
+            sent.append("tried")
+            raise ConnectionError("no answer")
+        await asyncio.sleep(seconds)
+
     async def branch(number: int, way: str, seconds: int) -> int:
         if way == "sleep":
             await asyncio.sleep(seconds)
@@ -188,6 +194,8 @@ async def takes_turns(ctx: Context, ways: list[tuple[str, int]], collects: bool)
                 await asyncio.wait_for(ctx.step(f"work {number}", asyncio.sleep, 9), seconds)
         elif way == "fail":
             await ctx.step(f"work {number}", fail, seconds)
+        elif way == "second try":
+            await ctx.using(retries=1, backoff="1ms").step(f"work {number}", recover, seconds)
         else:
             await ctx.step(f"work {number}", asyncio.sleep, seconds)
         return await ctx.step(ctx.unique_name("turn"), asyncio.sleep, 0, number)
@@ -200,7 +208,7 @@ async def takes_turns(ctx: Context, ways: list[tuple[str, int]], collects: bool)
 
 
 @pytest.mark.parametrize("collects", [False, True])
-@pytest.mark.parametrize("way", ["sleep", "limit", "step"])
+@pytest.mark.parametrize("way", ["sleep", "limit", "step", "second try"])
 @pytest.mark.parametrize("seconds", [(1, 1, 1), (1, 2, 3), (1, 2, 2), (2, 1, 3), (1, 3, 2)])
 @pytest.mark.parametrize("order", [1, -1])
 async def test_a_forgotten_timer_swaps_no_numbers_in_silence(ff, collects, way, seconds, order) -> None:
@@ -212,7 +220,7 @@ async def test_a_forgotten_timer_swaps_no_numbers_in_silence(ff, collects, way, 
         "got its number after" in each.text for each in [each async for each in run.log(follow=False)]
     )
     assert await run.result() == [0, 1, 2] or is_warned
-    assert not is_warned or (way != "step" and seconds[0] <= seconds[1])
+    assert not is_warned or (way in ("sleep", "limit") and seconds[0] <= seconds[1])
 
 
 @app.task

@@ -70,8 +70,8 @@ class Detours:
         self._numbers: Final[set[str]] = set()
         self._uses: Final[list[tuple[Use, BaseException | None]]] = []
         """Since the first error, each with the exception that was being handled."""
-        self._aside: Final[set[str]] = set()
-        """The numbers of branches that know of no failure. These keep their order unless a timer is forgotten."""
+        self._behind: Final[dict[str, Collection[str]]] = {}
+        """By number: the failures that its branch knows. It keeps its order unless one or a timer is forgotten."""
         self._forks: Final[dict[str, int]] = {}
         """By the names of failures, timeouts and cancels: the number of uses before."""
         self._in_branches: Final[dict[str, int]] = {}
@@ -113,7 +113,7 @@ class Detours:
         start = min((at for name, at in self._in_branches.items() if name in undone), default=len(self._uses))
         return [use for use, _ in self._uses[start:] if self._last_in_branch.get(use.plain, -1) >= start]
 
-    def use(self, plain: str, number: str, *, is_aside: bool = False) -> Use | None:
+    def use(self, plain: str, number: str, *, failures: Collection[str] | None = None) -> Use | None:
         """Note that the handler takes a numbered name. None before any error: digests take time."""
         is_first, handled = self.is_first(number), handled_error()
         self._numbers.add(number)
@@ -123,8 +123,8 @@ class Detours:
             self._last_in_branch[plain] = len(self._uses)
         if self._sequencer.is_ending:  # a leftover branch begins nothing, and may get another one's number
             return None
-        if is_aside:
-            self._aside.add(number)
+        if failures is not None:
+            self._behind[number] = failures
         self._uses.append((use := Use(plain, number, is_first), handled))
         return use
 
@@ -162,7 +162,7 @@ class Detours:
                 group.clear()
 
     def notes(
-        self, epoch: int, forgotten: Collection[str], errors: Sequence[BaseException | None]
+        self, epoch: int, forgotten: set[str], errors: Sequence[BaseException | None]
     ) -> list[StepDone]:
         """Return the entries for the detour that began at a forgotten name, or in handling one of the errors."""
         ids = {id(each) for each in errors if each is not None}
@@ -170,7 +170,8 @@ class Detours:
         starts += [at for at, (_, handled) in enumerate(self._uses) if id(handled) in ids]
         uses = [use for use, _ in self._uses[min(starts) :]] if starts else []
         if not any(name.startswith(EXPIRED) for name in forgotten):
-            uses = [use for use in uses if use.number not in self._aside]
+            aside = {number for number, got in self._behind.items() if forgotten.isdisjoint(got)}
+            uses = [use for use in uses if use.number not in aside]
         return self.encode(f"{DETOUR}{epoch}", uses)
 
     def encode(self, name: str, uses: Sequence[Use]) -> list[StepDone]:

@@ -49,6 +49,9 @@ class _OpenFailure(msgspec.Struct, frozen=True):
 
 _KNOWN: Final = ContextVar[tuple[object, ...]]("known_failures", default=())
 """The keys of the failures that a task has got. Branches that it starts afterwards inherit them."""
+_GOT: Final = ContextVar[tuple[str, ...]]("got_failures", default=())
+"""The names of the first `GOT_MAX` of these failures, also of answered ones."""
+GOT_MAX: Final = 32
 
 
 class Failures:
@@ -81,12 +84,12 @@ class Failures:
         return bool(self._unsaved or self._open)
 
     @property
-    def may_be_known_here(self) -> bool:
-        """Whether a failure can have decided the way of the current task or thread."""
+    def known_here(self) -> tuple[str, ...] | None:
+        """The failures that can have decided the way of the current task or thread; None for any."""
         with suppress(RuntimeError):  # a thread has no tasks
-            if asyncio.current_task() is not self._run.own_task:
-                return bool(_KNOWN.get()) or handled_error() is not None
-        return True
+            if asyncio.current_task() is not self._run.own_task and handled_error() is None:
+                return _GOT.get() if len(_GOT.get()) < GOT_MAX else None
+        return None
 
     def step_of(self, name: str) -> str:
         """Return the name of a step by that of one of its tries in this start."""
@@ -100,6 +103,7 @@ class Failures:
         self._open.append(failure := _OpenFailure(name, asyncio.current_task()))
         still_open = [each.key for each in self._open] if _KNOWN.get() else ()  # a dead key has no hash
         _KNOWN.set((*(each for each in _KNOWN.get() if each in still_open), failure.key))
+        _GOT.set((*_GOT.get(), name)[:GOT_MAX])
 
     def go_on(self) -> None:
         """Note that the current task gets a result. A step that it begins at once answers no other task."""
