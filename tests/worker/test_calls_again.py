@@ -443,3 +443,37 @@ async def test_a_call_that_an_earlier_version_has_finished_is_not_made_anew(ff, 
     before = ran.copy()
     seen, found = (await run.result()).split(", ")
     assert (found, ran) == (seen, before)
+
+
+@app.task
+async def ponder(ctx: Context, model: str, seconds: int) -> str:
+    ran[model] += not ctx.is_resumed
+    await ctx.sleep("pondering", seconds)
+    return model
+
+
+@app.task
+async def poll_in_branches(ctx: Context, branches: list[tuple[int, int, int, int]]) -> list[list[str]]:
+    async def branch(name: str, start: int, tick: int, pause: int, seconds: int) -> list[str]:
+        await ctx.step(f"{name} starts", asyncio.sleep, start)
+        for number in range(99):
+            answer = ctx.call(ponder, name, seconds)
+            label, value = await ctx.first(f"{name} {number}", answer=answer, tick=tick)
+            if label == "answer":
+                break
+            await ctx.step(f"{name} pauses {number}", asyncio.sleep, pause)
+        return [value, await ctx.call(ponder, f"{name} then", 1)]
+
+    found = await asyncio.gather(*(branch(name, *times) for name, times in zip("abc", branches, strict=True)))
+    await ctx.sleep("once more from the top", 1_000)
+    return found
+
+
+@pytest.mark.parametrize("seed", range(100))
+async def test_polling_branches_keep_their_calls(ff, seed: int) -> None:
+    """A call that waits holds no name, so another one could take the number of a call that it has taken up."""
+    chance = random.Random(seed)
+    branches = [[chance.randint(*each) for each in ((0, 3), (1, 3), (0, 2), (2, 6))] for _ in "abc"]
+    run = await ff.submit(poll_in_branches, branches)
+    assert await run.result() == [[name, f"{name} then"] for name in "abc"]
+    assert set(ran.values()) == {1}

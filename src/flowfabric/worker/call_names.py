@@ -49,6 +49,8 @@ class CallNames:
         """By plain name and digest of the arguments: the calls that were given up, each with its cancel."""
         self.taken_up: dict[str, str] = {}
         """The calls that others have taken up, by the names of the entries that say so."""
+        self.lent: set[str] = set()
+        """The ones that are in use. They keep their numbers also while they wait, and so hold no name."""
         self.in_use: set[str] = set()
         """The names of numbered calls that are under way or have ended."""
         self.holders: dict[str, dict[str, tuple[asyncio.Task[Any] | None, int]]] = {}
@@ -98,6 +100,7 @@ class CallNames:
         while (
             (found := with_number(name, number)) in self._taken
             or found in besides
+            or found in self.lent
             or (found in self._requested and found not in self.borrowed)
         ):
             number += 1

@@ -87,6 +87,7 @@ async def call_by_name(
                 known += "+"
             if (same := _take_up(steps, plain, (name, *former_names), known, digests)) is not None:
                 is_other, known = True, same
+                steps.calls.lent.add(same)
         if use is not None:
             _describe(use, known, digests, members)
         steps.failed_branches.note_call(
@@ -105,6 +106,7 @@ async def call_by_name(
         if not used or used not in steps.names:
             steps.calls.free(number)
             steps.calls.in_use.discard(used)
+            steps.calls.lent.discard(used)
             if use is not None and isinstance(error, Refused) and not steps.sequencer.is_ending:
                 use.digest = ""  # the next call gets its name
             if used and steps.is_given_up_by(error):
