@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 from collections import Counter
 from collections.abc import Awaitable
@@ -469,7 +470,7 @@ async def poll_in_branches(ctx: Context, branches: list[tuple[int, int, int, int
     return found
 
 
-@pytest.mark.parametrize("seed", range(100))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("N",100))))
 async def test_polling_branches_keep_their_calls(ff, seed: int) -> None:
     """A call that waits holds no name, so another one could take the number of a call that it has taken up."""
     chance = random.Random(seed)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Sequence
 from typing import Any
 
@@ -47,6 +47,8 @@ class CallNames:
         """By the names of calls that were given up: the digests of the arguments that they stand for."""
         self.given_up: dict[tuple[str, str], dict[str, BaseException]] = {}
         """By plain name and digest of the arguments: the calls that were given up, each with its cancel."""
+        self.times_given_up: Counter[tuple[str, str]] = Counter()
+        """By the same keys."""
         self.taken_up: dict[str, str] = {}
         """The calls that others have taken up, by the names of the entries that say so."""
         self.lent: set[str] = set()

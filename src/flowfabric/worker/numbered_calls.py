@@ -96,7 +96,7 @@ async def call_by_name(
         steps.calls.in_use.add(used := known)
         steps.calls.pairs[plain].begin(known, steps.run.branches)
         if passed:
-            await instantly(steps.run, _note_passed(steps, passed, digests()[0]))
+            await instantly(steps.run, _note_passed(steps, plain, passed, digests()[0]))
         if not is_other:
             await check_last_stored(steps, plain, known, members)
         result = await call(steps, known, members, task, answer)
@@ -111,6 +111,7 @@ async def call_by_name(
                 use.digest = ""  # the next call gets its name
             if used and steps.is_given_up_by(error):
                 steps.calls.given_up.setdefault((plain, digests()[0]), {})[used] = error
+                steps.calls.times_given_up[plain, digests()[0]] += 1
             if not is_other and steps.is_given_up_by(error):
                 _keep_first_arguments(steps, name, digests()[0], error)
         raise
@@ -134,7 +135,7 @@ async def _take_number(steps: Steps, plain: str, digests: Callable[[], list[str]
     cancelled = [each for each, (task, cancels) in latest if cancels_of(task) > cancels]
     number, passed = unique_name(steps, plain), list[str]()
     with suppress_refusal(), suppress(Misuse):  # the call raises it again
-        while await _has_passed_over(steps, number, digests):
+        while await _has_passed_over(steps, plain, number, digests):
             passed.append(number)
             number = unique_name(steps, plain)
     for each in passed:
@@ -142,21 +143,26 @@ async def _take_number(steps: Steps, plain: str, digests: Callable[[], list[str]
     return number, cancelled + passed
 
 
-async def _has_passed_over(steps: Steps, number: str, digests: Callable[[], list[str]]) -> bool:
+async def _has_passed_over(steps: Steps, plain: str, number: str, digests: Callable[[], list[str]]) -> bool:
     calls, kept = steps.calls, steps.journal.kept
-    known = [each for each in (calls.passed_over, kept and kept.passed_over) if each]
-    if not any(name_passed_over(number, digest) in notes for notes in known for digest in digests()):
+    if not (calls.passed_over or (kept and kept.passed_over)):
+        return False
+    names = [name_passed_over(number, digest) for digest in digests()]
+    notes = (kept.steps[name].payload.data for name in names if kept and name in kept.passed_over)
+    times = calls.times_given_up[plain, digests()[0]]
+    is_reached = any(times >= (msgspec.json.decode(note, type=int | None) or 0) for note in notes)
+    if not is_reached and calls.passed_over.isdisjoint(names):
         return False
     # The cancelled call itself may have the same arguments.
     return number in calls.first_arguments or await _first_arguments(steps, number, ()) not in digests()
 
 
-async def _note_passed(steps: Steps, numbers: Sequence[str], digest: str) -> None:
+async def _note_passed(steps: Steps, plain: str, numbers: Sequence[str], digest: str) -> None:
+    """Store how often the call has been given up before: its earlier tries have not passed over these numbers."""
     names = [name_passed_over(number, digest) for number in numbers]
+    payload = Payload(msgspec.json.encode(steps.calls.times_given_up[plain, digest]), NOTE)
     steps.calls.passed_over.update(names)
-    notes = (
-        StepDone(name=each, payload=Payload(b"null", NOTE)) for each in names if not steps.journal.had(each)
-    )
+    notes = (StepDone(name=each, payload=payload) for each in names if not steps.journal.had(each))
     await asyncio.gather(*(steps.sequencer.store(note, is_event=False) for note in notes))
 
 
