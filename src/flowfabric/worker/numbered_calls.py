@@ -159,7 +159,7 @@ async def _has_passed_over(steps: Steps, plain: str, number: str, digests: Calla
 
 async def _note_passed(steps: Steps, plain: str, numbers: Sequence[str], digest: str) -> None:
     """Store how often the call has been given up before: its earlier tries have not passed over these numbers."""
-    names = [name_passed_over(number, digest) for number in numbers]
+    names = sorted({name_passed_over(number, digest) for number in numbers} - steps.calls.passed_over)
     payload = Payload(msgspec.json.encode(steps.calls.times_given_up[plain, digest]), NOTE)
     steps.calls.passed_over.update(names)
     notes = (StepDone(name=each, payload=payload) for each in names if not steps.journal.had(each))
