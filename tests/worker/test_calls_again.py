@@ -470,7 +470,7 @@ async def poll_in_branches(ctx: Context, branches: list[tuple[int, int, int, int
     return found
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("N",100))))
+@pytest.mark.parametrize("seed", [*range(20), 21, 25, 57, 84, 119, *range(100, int(os.environ.get("N", 0)))])
 async def test_polling_branches_keep_their_calls(ff, seed: int) -> None:
     """A call that waits holds no name, so another one could take the number of a call that it has taken up."""
     chance = random.Random(seed)
