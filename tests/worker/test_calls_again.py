@@ -12,6 +12,7 @@ from contextlib import suppress
 import pytest
 
 from flowfabric import App, Context, PermanentError, StepFailed, TaskFailed
+from flowfabric.backends.composed import calling
 from flowfabric.client.facade import Client
 from flowfabric.contract.attempt import AttemptReadLog
 from flowfabric.contract.states import PublicState
@@ -470,7 +471,10 @@ async def poll_in_branches(ctx: Context, branches: list[tuple[int, int, int, int
     return found
 
 
-@pytest.mark.parametrize("seed", [*range(20), 21, 25, 57, 84, 119, *range(100, int(os.environ.get("N", 0)))])
+@pytest.mark.parametrize(
+    "seed",
+    [*range(20), 21, 25, 57, 84, 119, *range(100, int(os.environ.get("FLOWFABRIC_POLLING_SEEDS", "0")))],
+)
 async def test_polling_branches_keep_their_calls(ff, seed: int) -> None:
     """A call that waits holds no name, so another one could take the number of a call that it has taken up."""
     chance = random.Random(seed)
@@ -478,3 +482,27 @@ async def test_polling_branches_keep_their_calls(ff, seed: int) -> None:
     run = await ff.submit(poll_in_branches, branches)
     assert await run.result() == [[name, f"{name} then"] for name in "abc"]
     assert set(ran.values()) == {1}
+
+
+@app.task
+async def cuts_a_request(ctx: Context, way: str) -> float:
+    began = asyncio.get_running_loop().time()
+    with suppress(TimeoutError):
+        async with asyncio.timeout(1):
+            await (ctx.map(ponder, ["a"], seconds=1) if way == "map" else getattr(ctx, way)(ponder, "a", 1))
+    return asyncio.get_running_loop().time() - began
+
+
+@pytest.mark.parametrize("way", ["call", "map", "submit"])
+async def test_the_cancel_of_a_call_does_not_wait_for_the_store(ff, monkeypatch, way: str) -> None:
+    """Else other branches overtake it at the first start only. The report does wait, so the call is made whole."""
+    make, made = calling._call, []
+
+    async def slowly(*arguments):
+        await asyncio.sleep(5)  # sleeps: by virtual time
+        made.append(await make(*arguments))
+        return made[-1]
+
+    monkeypatch.setattr(calling, "_call", slowly)
+    run = await ff.submit(cuts_a_request, way)
+    assert await run.result() == pytest.approx(1, abs=0.1) and len(made) == 1

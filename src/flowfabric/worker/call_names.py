@@ -75,6 +75,8 @@ class CallNames:
         """The keys whose wait has ended in this start. A call that is cut off after that waits no second time."""
         self.take_failures: set[str] = set()
         """The names of the maps that return the failures of their members."""
+        self.sending: set[asyncio.Task[Any]] = set()
+        """The requests of calls that are under way, also after their cancel."""
         self.warnings: set[str] = set()
         self.has_any: bool = False
         """Whether the handler has called or submitted a task."""
