@@ -204,7 +204,7 @@ def check_repeated_steps(outcome: Outcome, history: History) -> None:
             (each.lease_epoch, each.reason) == (was.epoch, DRAINING) for each in run.lease_events
         )
         is_drained = is_drained or (note.run, was.epoch) in stopped_in_pauses
-        did_fit = ended_at and ended_at <= released.get((note.run, was.epoch), NEVER)  # a thread works on
+        did_fit = ended_at and ended_at < released.get((note.run, was.epoch), NEVER)  # a thread works on
         # A second request to stop cancels at once, and may overtake the end of a thread.
         did_fit = did_fit and all(
             (each.by, each.t) != (was.by, ended_at) for each in history.notes["hurried"]
