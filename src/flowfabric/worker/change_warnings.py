@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from flowfabric.contract.relations import UNDOES_TAG
 from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.changed_steps import (
     CANDIDATES_MAX,
@@ -44,7 +45,8 @@ def warn(run: Attempt, error: BaseException | None) -> None:
             f"asyncio.wait_for has no time left, and the task has skipped {skipped[0]!r}, which this run has done. It "
             "may take another way than before: use asyncio.timeout, or pass max(seconds, 0.001)"
         )
-    for name, other in steps.reordered.items():
+    is_undoing = UNDOES_TAG in run.lease.tags  # it makes no choice by the order of its steps
+    for name, other in () if is_undoing else steps.reordered.items():
         is_expected = name in kept.after_failures or tried_name(other, kept.steps) in kept.repeated
         if not is_expected and (name not in kept.steps or is_handlers(kept.steps[name])):
             why = "the code has changed, or took much longer outside of its steps"
