@@ -81,8 +81,11 @@ class Primitives(Cooperating):
         async def visit(each: Item, further: Item | None) -> None:
             values.append(await self.do(each))
             if further is not None:
-                with contextlib.suppress(RuntimeError):  # the group is failing
-                    group.create_task(visit(further, None), **how)
+                branch = visit(further, None)
+                try:
+                    group.create_task(branch, **how)
+                except RuntimeError:  # the group is failing
+                    branch.close()
 
         async with asyncio.TaskGroup() as group:
             for each in cut(item):

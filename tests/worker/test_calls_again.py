@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import random
 from collections import Counter
 from collections.abc import Awaitable
@@ -452,36 +451,6 @@ async def ponder(ctx: Context, model: str, seconds: int) -> str:
     ran[model] += not ctx.is_resumed
     await ctx.sleep("pondering", seconds)
     return model
-
-
-@app.task
-async def poll_in_branches(ctx: Context, branches: list[tuple[int, int, int, int]]) -> list[list[str]]:
-    async def branch(name: str, start: int, tick: int, pause: int, seconds: int) -> list[str]:
-        await ctx.step(f"{name} starts", asyncio.sleep, start)
-        for number in range(99):
-            answer = ctx.call(ponder, name, seconds)
-            label, value = await ctx.first(f"{name} {number}", answer=answer, tick=tick)
-            if label == "answer":
-                break
-            await ctx.step(f"{name} pauses {number}", asyncio.sleep, pause)
-        return [value, await ctx.call(ponder, f"{name} then", 1)]
-
-    found = await asyncio.gather(*(branch(name, *times) for name, times in zip("abc", branches, strict=True)))
-    await ctx.sleep("once more from the top", 1_000)
-    return found
-
-
-@pytest.mark.parametrize(
-    "seed",
-    [*range(20), 21, 25, 57, 84, 119, *range(100, int(os.environ.get("FLOWFABRIC_POLLING_SEEDS", "0")))],
-)
-async def test_polling_branches_keep_their_calls(ff, seed: int) -> None:
-    """A call that waits holds no name, so another one could take the number of a call that it has taken up."""
-    chance = random.Random(seed)
-    branches = [[chance.randint(*each) for each in ((0, 3), (1, 3), (0, 2), (2, 6))] for _ in "abc"]
-    run = await ff.submit(poll_in_branches, branches)
-    assert await run.result() == [[name, f"{name} then"] for name in "abc"]
-    assert set(ran.values()) == {1}
 
 
 @app.task

@@ -1,0 +1,105 @@
+"""Branches cut calls of one task off and make them again, in many ways. Each gets its own result, from one run."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from collections import Counter
+from collections.abc import Awaitable
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from flowfabric import App, Context
+from flowfabric.backends.composed import calling
+
+app = App("polling")
+ran: Counter[str] = Counter()
+SEEDS = int(os.environ.get("FLOWFABRIC_POLLING_SEEDS", "24"))
+
+
+@pytest.fixture
+def flowfabric_app() -> App:
+    ran.clear()
+    return app
+
+
+@app.task
+async def ponder(ctx: Context, question: str, seconds: int) -> str:
+    ran[question] += not ctx.is_resumed
+    if seconds:
+        await ctx.sleep("pondering", seconds)
+    return question
+
+
+async def within(ctx: Context, name: str, way: str, seconds: float, call: Awaitable[Any]) -> Any:
+    """Return the call's result, or None if it is cut off."""
+    if way == "first":
+        return (await ctx.first(name, answer=call, tick=seconds))[1]
+    if way == "step":
+        return (await ctx.first(name, answer=call, tick=ctx.step(f"{name} tick", asyncio.sleep, seconds)))[1]
+    if way == "cancel":
+        branch = asyncio.ensure_future(call)
+        await ctx.step(f"{name} tick", asyncio.sleep, seconds)
+        branch.cancel()
+        await asyncio.wait([branch])
+        return None if branch.cancelled() else branch.result()
+    with suppress(TimeoutError):
+        if way == "wait_for":
+            return await asyncio.wait_for(call, seconds)
+        async with asyncio.timeout(seconds):
+            return await call
+    return None
+
+
+@app.task(retries=1, backoff="1s")
+async def poll(ctx: Context, branches: list[dict[str, Any]], busy: int, fails: bool) -> list[list[str]]:
+    async def branch(
+        name: str, way: str, start: int, tick: float, pause: int, seconds: list[int]
+    ) -> list[str]:
+        await ctx.step(f"{name} starts", asyncio.sleep, start)
+        found = []
+        for question, takes in ((f"{name}{at}", each) for at, each in enumerate(seconds)):
+            for number in range(4):
+                call = ctx.call(ponder, question, takes)
+                if (value := await within(ctx, f"{question} {number}", way, tick, call)) is not None:
+                    break
+                if pause >= 0:
+                    await ctx.step(f"{question} pauses {number}", asyncio.sleep, pause)
+            found.append(value or await ctx.call(ponder, question, takes))
+        return found
+
+    *found, _ = await asyncio.gather(
+        *(branch(**each) for each in branches), ctx.step("busy", asyncio.sleep, busy)
+    )
+    if fails and not ctx.retry_count:
+        raise ConnectionError("once more")
+    await ctx.sleep("once more from the top", 1_000)
+    return found
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+async def test_each_call_has_one_run(ff, monkeypatch, seed: int) -> None:
+    chance, make = random.Random(seed), calling._call
+    ways = chance.sample(["first", "step", "cancel", "wait_for", "timeout"], 2)
+    delays = chance.choice([[0], [0, 0.3], [0, 1]])
+
+    async def slowly(*arguments: Any) -> Any:
+        await asyncio.sleep(chance.choice(delays))  # sleeps: by virtual time
+        return await make(*arguments)
+
+    monkeypatch.setattr(calling, "_call", slowly)
+    branches = [
+        {"name": name, "way": chance.choice(ways), "tick": chance.choice([0.1, 1, 1, 2, 3])}
+        | {"start": chance.randrange(4), "pause": chance.randint(-1, 2)}
+        | {"seconds": [chance.randrange(7), chance.randrange(3)]}
+        for name in "abc"
+    ]
+    run = await ff.submit(poll, branches, chance.choice([0, 5, 30]), chance.random() < 0.3)
+    await ff.advance(hours=1)
+    assert await run.result() == [[f"{name}0", f"{name}1"] for name in "abc"]
+    assert set(ran.values()) == {1}
+    log = [each.text async for each in ff.client.run(run.id).log(follow=False)]
+    assert not [each for each in log if "does not count while the run waits" not in each]
