@@ -139,7 +139,7 @@ class Failures:
         self.detours.fork(name)
         self._unsaved.append(_UnsavedFailure(error, name, describe, needs_turn))
 
-    async def keep(self, before: str = "") -> None:
+    async def keep(self, *, is_stored: bool = False) -> None:
         """Store the failures, cancels and expired timers that the handler has survived.
 
         A stored step does not wait for that: new events would overtake it at this start only.
@@ -148,7 +148,7 @@ class Failures:
         if self._unsaved:
             self.save(await self._journal.read())
         if sequencer.expired or (self._saving is not None and not self._saving.done()):
-            if self._journal.had(before):
+            if is_stored:
                 return
             await sequencer.store(None)
         # The cleanup of a cancelled branch makes no cancel final: its task group may be failing.
