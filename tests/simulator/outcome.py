@@ -210,13 +210,8 @@ class Outcome:
         )
 
     def may_swap_calls(self, run: str) -> bool:
-        """Whether a start has lost its lease after a branch failed outside of steps, before it could note its calls.
-
-        Or whether that failure has begun a cleanup: a task group cancels its branches in no fixed order.
-        """
+        """Whether a start has lost its lease after a branch failed outside of steps, before it could note its calls."""
         failed = {note.epoch for note in self._history.notes["fails"] if note.run == run}
-        if any(note.run == run and note.epoch in failed for note in self._history.notes["tidies"]):
-            return True
         calls = (each for each in self._history.requested("flow.call") if each.execution_id == run)
         failed &= {each.fence.lease_epoch for each in calls} if failed else set()
         return bool(failed) and (run not in self.runs or not failed.isdisjoint(self.runs[run].lost_epochs))

@@ -17,7 +17,7 @@ from flowfabric.backends.composed import calling
 
 app = App("polling")
 ran: Counter[str] = Counter()
-SEEDS = int(os.environ.get("FLOWFABRIC_POLLING_SEEDS", "24"))
+SEEDS = int(os.environ.get("FLOWFABRIC_POLLING_SEEDS", "20"))
 
 
 @pytest.fixture
@@ -80,7 +80,7 @@ async def poll(ctx: Context, branches: list[dict[str, Any]], busy: int, fails: b
     return found
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", sorted({*range(SEEDS), 80, 282, 557, 1341}))
 async def test_each_call_has_one_run(ff, monkeypatch, seed: int) -> None:
     chance, make = random.Random(seed), calling._call
     ways = chance.sample(["first", "step", "cancel", "wait_for", "timeout"], 2)

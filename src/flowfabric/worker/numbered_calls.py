@@ -23,6 +23,7 @@ from flowfabric.contract.step import NOTE, StepDone
 from flowfabric.contract.transient import suppress_refusal
 from flowfabric.deadlines import cancels_of
 from flowfabric.payloads.files import comparable
+from flowfabric.worker.branches import ROUNDS_BEFORE_PAUSE
 from flowfabric.worker.call_names import Use, usable
 from flowfabric.worker.calls import Members, call
 from flowfabric.worker.changed_calls import check_last_stored, known_call
@@ -129,18 +130,28 @@ async def _take_number(steps: Steps, plain: str, digests: Callable[[], list[str]
     """Return the next free form of a name, and the forms of cancelled calls that it passes over.
 
     A cancel frees a number only when it has reached the call. That takes longer while the call is being sent than at a
-    later start, so later starts pass over the same numbers.
+    later start, so later starts pass over the same numbers. They wait for a number that was not passed over.
     """
-    latest = islice(reversed(steps.calls.holders.get(plain, {}).items()), HOLDERS_MAX)
-    cancelled = [each for each, (task, cancels) in latest if cancels_of(task) > cancels]
-    number, passed = unique_name(steps, plain), list[str]()
+    cancelled = _find_cancelled(steps, plain)
     with suppress_refusal(), suppress(Misuse):  # the call raises it again
+        for _ in range(ROUNDS_BEFORE_PAUSE if cancelled and steps.sequencer.is_behind else 0):
+            if all([await _has_passed_over(steps, plain, each, digests) for each in cancelled]):
+                break
+            await asyncio.sleep(0)
+            cancelled = _find_cancelled(steps, plain)
+    number, passed = unique_name(steps, plain), list[str]()
+    with suppress_refusal(), suppress(Misuse):
         while await _has_passed_over(steps, plain, number, digests):
             passed.append(number)
             number = unique_name(steps, plain)
     for each in passed:
         steps.calls.free(each)
     return number, cancelled + passed
+
+
+def _find_cancelled(steps: Steps, plain: str) -> list[str]:
+    latest = islice(reversed(steps.calls.holders.get(plain, {}).items()), HOLDERS_MAX)
+    return [each for each, (task, cancels) in latest if cancels_of(task) > cancels]
 
 
 async def _has_passed_over(steps: Steps, plain: str, number: str, digests: Callable[[], list[str]]) -> bool:

@@ -11,11 +11,12 @@ from contextlib import nullcontext
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from flowfabric.contract.step import StepInfo
+from flowfabric.contract.step import StepDone, StepInfo
 from flowfabric.deadlines import cancels_of, is_in_cancelled_scope, shield_from_scopes
 from flowfabric.worker.replay.first import is_in_branch
 from flowfabric.worker.replay.sequencer import Sequencer
 from flowfabric.worker.replay.turns import stored_turn
+from flowfabric.worker.step_records import as_stored
 
 CANCELS_WITHIN_S: Final = 1.0
 """How much later than before a handler may cancel the same step again."""
@@ -58,6 +59,10 @@ class LateCancels:
                 message, former.others if former else min(others, task.cancelling() - 1)
             )
             task.get_loop().call_later(CANCELS_WITHIN_S, self._cancel_again, task)
+
+    async def wait_for_unseen(self, step: StepDone) -> None:
+        """Wait for a result whose first request was cancelled, as later starts do: in its turn, or before the next."""
+        await (self._sequencer.rejoin(step.name) or self.wait_for_stored(as_stored(step, 0, 0)))
 
     def raise_if_cancelled(self) -> None:
         """Raise the cancel of the current task, if one is put off."""

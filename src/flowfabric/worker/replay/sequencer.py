@@ -35,7 +35,7 @@ from flowfabric.worker.replay.turns import (
     just_before,
     stored_turn,
 )
-from flowfabric.worker.replay.writes import Write, pop_batch
+from flowfabric.worker.replay.writes import Write, pop_batch, release, renew_waiter
 from flowfabric.worker.step_records import is_budget_question, is_given_up
 
 if TYPE_CHECKING:
@@ -83,6 +83,7 @@ class Sequencer:
         self.outrun: list[str] = []
         """New steps and waits that the handler has cancelled while stored events came first."""
         self._unstored: deque[Write] = deque()
+        self._batch: list[Write] = []
         self._notes: deque[Write] = deque()
         """Unstored entries that are no events."""
         self._busy: int = 0
@@ -231,6 +232,10 @@ class Sequencer:
         self._wake()
         return stored
 
+    def rejoin(self, name: str) -> asyncio.Future[None] | None:
+        """Return a new future for the turn of a step whose waiter was cancelled; None if that turn is over."""
+        return renew_waiter(self._batch, name) or renew_waiter(self._unstored, name)
+
     @property
     def is_single(self) -> bool:
         """Whether the handler has shown no branches. In a plain function only its own thread can wait."""
@@ -290,11 +295,11 @@ class Sequencer:
             await self._let_handler_run()
             if not self._busy:
                 calls, self._calls = self._calls, []
-                _release(calls)
+                release(calls)
                 await self._let_handler_run()
 
     async def _store_notes(self) -> None:
-        _release(await self._write(pop_batch(self._notes)))
+        release(await self._write(pop_batch(self._notes)))
 
     # Timers -------------------------------------------------------------------------------------------------------
 
@@ -494,7 +499,7 @@ class Sequencer:
             if self._holds:
                 await self._is_woken_within(None)
                 continue
-            _release([each.released for each in self._pop_turn(waiter.turn)])
+            release([each.released for each in self._pop_turn(waiter.turn)])
             await self._let_handler_run()
             await self._end_calls()
 
@@ -514,7 +519,8 @@ class Sequencer:
 
     async def _store_turn(self) -> None:
         """Store the steps that have finished, and release them."""
-        stored = await self._write(batch := pop_batch(self._unstored))
+        batch = self._batch = pop_batch(self._unstored)
+        stored = await self._write(batch)
         if self._run.has_new_branches:  # the speed of the store must not decide how far they get
             is_own = any(step and step.name == self._own_request for step, _ in batch)
             if self._run.open_branches > self._steps.running - is_own:  # some are in no step yet
@@ -529,7 +535,8 @@ class Sequencer:
             await self._give_late_turns()
         if self._steps.running > len(stored):  # the next turn may follow at once
             self._let_handler_run()
-        _release(stored)
+        self._batch = []
+        release([waiter for _, waiter in batch])  # after an error they have it
         for _ in range(ENDING_ROUNDS):
             if self._run.open_branches:
                 await asyncio.sleep(0)
@@ -591,9 +598,3 @@ class Sequencer:
         if not woken.done():  # on a busy event loop the handler's I/O may have ended in the same round
             await self._let_handler_run()
         return woken.done()
-
-
-def _release(waiters: list[asyncio.Future[None]]) -> None:
-    for waiter in waiters:
-        if not waiter.done():
-            waiter.set_result(None)

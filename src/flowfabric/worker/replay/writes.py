@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import MutableSequence
 from typing import Final
 
-from flowfabric.contract.step import StepDone
+from flowfabric.contract.step import StepDone, name_came
 
 BATCH_STEPS_MAX: Final = 1_000
 BATCH_BYTES_MAX: Final = 512 * 1024
@@ -28,3 +29,20 @@ def pop_batch(writes: deque[Write]) -> list[Write]:
             break
         batch.append(writes.popleft())
     return batch
+
+
+def renew_waiter(writes: MutableSequence[Write], name: str) -> asyncio.Future[None] | None:
+    """Replace the cancelled waiter of a step or call, if it is among these."""
+    for at, (step, former) in enumerate(writes):
+        if step is not None and step.name in (name, name_came(name)) and former.cancelled():
+            waiter: asyncio.Future[None] = former.get_loop().create_future()
+            writes[at] = (step, waiter)
+            return waiter
+    return None
+
+
+def release(waiters: list[asyncio.Future[None]]) -> None:
+    """Wake the waiters that still wait."""
+    for waiter in waiters:
+        if not waiter.done():
+            waiter.set_result(None)
