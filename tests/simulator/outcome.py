@@ -214,7 +214,10 @@ class Outcome:
         failed = {note.epoch for note in self._history.notes["fails"] if note.run == run}
         calls = (each for each in self._history.requested("flow.call") if each.execution_id == run)
         failed &= {each.fence.lease_epoch for each in calls} if failed else set()
-        return bool(failed) and (run not in self.runs or not failed.isdisjoint(self.runs[run].lost_epochs))
+        if not failed or run not in self.runs:
+            return bool(failed)
+        ends = (note for note in self._history.notes["end"] if note.run == run and note.reason == "cancelled")
+        return not failed.isdisjoint({*self.runs[run].lost_epochs, *(note.epoch for note in ends)})
 
     def lineage(self, run: str | None) -> Iterator[Run]:
         """Yield a run and those above it, as far as they are kept."""

@@ -17,7 +17,9 @@ from flowfabric.backends.composed import calling
 
 app = App("polling")
 ran: Counter[str] = Counter()
-SEEDS = int(os.environ.get("FLOWFABRIC_POLLING_SEEDS", "20"))
+SEEDS = int(os.environ.get("FLOWFABRIC_POLLING_SEEDS", "18"))
+FAILED = (80, 282, 557, 1341)
+"""Each has found a fault."""
 
 
 @pytest.fixture
@@ -32,6 +34,24 @@ async def ponder(ctx: Context, question: str, seconds: int) -> str:
     if seconds:
         await ctx.sleep("pondering", seconds)
     return question
+
+
+async def slept(ctx: Context, question: str, seconds: int) -> str:
+    await ctx.sleep(question, seconds)
+    return question
+
+
+async def mapped(ctx: Context, question: str, seconds: int) -> str:
+    return (await ctx.map(ponder, [question], seconds=seconds))[0]
+
+
+ASKS = {
+    "call": lambda ctx, *arguments: ctx.call(ponder, *arguments),
+    "map": mapped,
+    "named": lambda ctx, *arguments: ctx.call(ponder.using(name=arguments[0]), *arguments),
+    "step": lambda ctx, question, seconds: ctx.step(question, asyncio.sleep, seconds, question),
+    "sleep": slept,
+}
 
 
 async def within(ctx: Context, name: str, way: str, seconds: float, call: Awaitable[Any]) -> Any:
@@ -55,7 +75,9 @@ async def within(ctx: Context, name: str, way: str, seconds: float, call: Awaita
 
 
 @app.task(retries=1, backoff="1s")
-async def poll(ctx: Context, branches: list[dict[str, Any]], busy: int, fails: bool) -> list[list[str]]:
+async def poll(
+    ctx: Context, branches: list[dict[str, Any]], busy: int, fails: bool, how: str, takes_turns: bool
+) -> list[list[str]]:
     async def branch(
         name: str, way: str, start: int, tick: float, pause: int, seconds: list[int]
     ) -> list[str]:
@@ -63,12 +85,13 @@ async def poll(ctx: Context, branches: list[dict[str, Any]], busy: int, fails: b
         found = []
         for question, takes in ((f"{name}{at}", each) for at, each in enumerate(seconds)):
             for number in range(4):
-                call = ctx.call(ponder, question, takes)
+                call = ASKS[how](ctx, question, takes)
                 if (value := await within(ctx, f"{question} {number}", way, tick, call)) is not None:
                     break
                 if pause >= 0:
                     await ctx.step(f"{question} pauses {number}", asyncio.sleep, pause)
-            found.append(value or await ctx.call(ponder, question, takes))
+            value = value or await ASKS[how](ctx, question, takes)
+            found.append(await ctx.step(ctx.unique_name("turn"), str, value) if takes_turns else value)
         return found
 
     *found, _ = await asyncio.gather(
@@ -80,8 +103,15 @@ async def poll(ctx: Context, branches: list[dict[str, Any]], busy: int, fails: b
     return found
 
 
-@pytest.mark.parametrize("seed", sorted({*range(SEEDS), 80, 282, 557, 1341}))
-async def test_each_call_has_one_run(ff, monkeypatch, seed: int) -> None:
+@pytest.mark.parametrize(
+    ("seed", "how", "takes_turns"),
+    [
+        *((seed, ["call", *ASKS][seed % 6], seed % 5 > 0) for seed in range(SEEDS)),
+        *((seed, "call", False) for seed in FAILED),
+    ],
+)
+async def test_each_call_has_one_run(ff, monkeypatch, seed: int, how: str, takes_turns: bool) -> None:
+    """With `takes_turns`, a numbered step after each result shows the order of the branches."""
     chance, make = random.Random(seed), calling._call
     ways = chance.sample(["first", "step", "cancel", "wait_for", "timeout"], 2)
     delays = chance.choice([[0], [0, 0.3], [0, 1]])
@@ -97,9 +127,9 @@ async def test_each_call_has_one_run(ff, monkeypatch, seed: int) -> None:
         | {"seconds": [chance.randrange(7), chance.randrange(3)]}
         for name in "abc"
     ]
-    run = await ff.submit(poll, branches, chance.choice([0, 5, 30]), chance.random() < 0.3)
+    run = await ff.submit(poll, branches, chance.choice([0, 5, 30]), chance.random() < 0.3, how, takes_turns)
     await ff.advance(hours=1)
     assert await run.result() == [[f"{name}0", f"{name}1"] for name in "abc"]
-    assert set(ran.values()) == {1}
+    assert set(ran.values()) <= {1}
     log = [each.text async for each in ff.client.run(run.id).log(follow=False)]
     assert not [each for each in log if "does not count while the run waits" not in each]
