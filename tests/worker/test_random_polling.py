@@ -18,7 +18,7 @@ from flowfabric.backends.composed import calling
 app = App("polling")
 ran: Counter[str] = Counter()
 SEEDS = int(os.environ.get("FLOWFABRIC_POLLING_SEEDS", "18"))
-FAILED = (80, 282, 557, 1341)
+FAILED = (80, 150, 282, 557, 1341)
 """Each has found a fault."""
 
 
