@@ -223,6 +223,50 @@ async def test_a_forgotten_timer_swaps_no_numbers_in_silence(ff, collects, way, 
     assert not is_warned or (way in ("sleep", "limit") and seconds[0] <= seconds[1])
 
 
+@app.task(retries=1)
+async def follows_a_failure(ctx: Context, link: str, other: str) -> list[str]:
+    """A task takes a number after the failure of another one, without getting that failure itself."""
+    pool, has_ended = asyncio.Semaphore(1), asyncio.Event()
+
+    async def fail() -> None:
+        await asyncio.sleep(1 + 4 * ctx.retry_count)
+        if ctx.retry_count == 0:
+            raise ConnectionError("no answer")
+
+    async def attempt() -> None:
+        try:
+            async with pool:
+                await ctx.step("work", fail)
+        finally:
+            has_ended.set()
+
+    async def follow() -> str:
+        if link in ("pool", "relay"):
+            await pool.acquire()
+        else:
+            await (has_ended.wait() if link == "event" else asyncio.wait([first]))
+        if link == "relay":
+            return await asyncio.create_task(take("follower", after=ctx.step("more", int)))
+        return await take("follower", after=asyncio.sleep(0))
+
+    async def take(name: str, after) -> str:
+        await after
+        return await ctx.step(ctx.unique_name("turn"), str, name)
+
+    first = asyncio.create_task(attempt())
+    beside = ctx.sleep("nap", 2) if other == "sleep" else ctx.step("beside", asyncio.sleep, 2)
+    found = await asyncio.gather(follow(), take("other", after=beside))
+    await first
+    return found
+
+
+@pytest.mark.parametrize("other", ["step", "sleep"])
+@pytest.mark.parametrize("link", ["pool", "event", "wait", "relay"])
+async def test_a_branch_behind_a_failed_one_swaps_no_numbers_in_silence(ff, link, other) -> None:
+    found, log = await finish(ff, follows_a_failure, link, other)
+    assert found == ["follower", "other"] or any("got its number after" in line for line in log)
+
+
 @app.task
 async def notify_after(ctx: Context, text: str, seconds: int) -> str:
     await ctx.step("send", sent.append, text)

@@ -171,7 +171,7 @@ def watch_number(steps: Steps, plain: str, name: str) -> None:
     detours = steps.failures.detours
     if SCOPE.get() is not None:
         return
-    detours.use(plain, name, failures=None if steps.run.is_past else steps.failures.known_here)
+    detours.use(plain, name, failures=None if steps.run.is_past else steps.failures.find_influence())
     stored = steps.journal.kept.steps.get(name) if steps.journal.kept is not None else None
     is_earlier = stored is not None and stored.attempt_index < steps.run.lease.attempt_index
     # A cleanup mostly gets the same number again, unless other branches clean up beside it.

@@ -16,8 +16,10 @@ from flowfabric.deadlines import cancels_of, drop_error
 from flowfabric.worker.answers import SignalTimeout
 from flowfabric.worker.attempt import Attempt, handled_error
 from flowfabric.worker.errors import parts_of
+from flowfabric.worker.in_step import is_in_step
 from flowfabric.worker.journal import Journal, StoredJournal
 from flowfabric.worker.raised import failure_behind
+from flowfabric.worker.replay import influence
 from flowfabric.worker.replay.detours import Detours
 from flowfabric.worker.replay.sequencer import Sequencer
 from flowfabric.worker.replay.timers import EXPIRED, Timer, timer_behind
@@ -49,9 +51,6 @@ class _OpenFailure(msgspec.Struct, frozen=True):
 
 _KNOWN: Final = ContextVar[tuple[object, ...]]("known_failures", default=())
 """The keys of the failures that a task has got. Branches that it starts afterwards inherit them."""
-_GOT: Final = ContextVar[tuple[str, ...]]("got_failures", default=())
-"""The names of the first `GOT_MAX` of these failures, also of answered ones."""
-GOT_MAX: Final = 32
 
 
 class Failures:
@@ -62,6 +61,7 @@ class Failures:
         self._journal: Journal = journal
         self._sequencer: Sequencer = sequencer
         self.detours: Detours = Detours(run, journal, sequencer)
+        self._influence: influence.Influence = sequencer.timers.influence
         self._unsaved: list[_UnsavedFailure] = []
         self._saving: asyncio.Future[None] | None = None
         """Done when the last one is stored."""
@@ -83,12 +83,11 @@ class Failures:
         """Whether a failure is unanswered or unsaved."""
         return bool(self._unsaved or self._open)
 
-    @property
-    def known_here(self) -> tuple[str, ...] | None:
-        """The failures that can have decided the way of the current task or thread; None for any."""
+    def find_influence(self) -> influence.Names | None:
+        """Return the failures that can have decided the way of the current task or thread; None for any."""
         with suppress(RuntimeError):  # a thread has no tasks
             if asyncio.current_task() is not self._run.own_task and handled_error() is None:
-                return _GOT.get() if len(_GOT.get()) < GOT_MAX else None
+                return names if len(names := self._influence.take()) < influence.NAMES_MAX else None
         return None
 
     def step_of(self, name: str) -> str:
@@ -103,11 +102,13 @@ class Failures:
         self._open.append(failure := _OpenFailure(name, asyncio.current_task()))
         still_open = [each.key for each in self._open] if _KNOWN.get() else ()  # a dead key has no hash
         _KNOWN.set((*(each for each in _KNOWN.get() if each in still_open), failure.key))
-        _GOT.set((*_GOT.get(), name)[:GOT_MAX])
+        influence.add(name)
 
     def go_on(self) -> None:
         """Note that the current task gets a result. A step that it begins at once answers no other task."""
-        self._going_on = asyncio.current_task(self._run.loop)
+        shares_turn, self._going_on = self._going_on is not None, asyncio.current_task(self._run.loop)
+        if not is_in_step():
+            self._influence.pass_on(self._going_on, influence.OWN.get(), shares_turn=shares_turn)
         self._run.loop.call_soon(self._stop_going_on, self._going_on)
 
     def _stop_going_on(self, task: asyncio.Task[Any] | None) -> None:
@@ -116,6 +117,7 @@ class Failures:
 
     def answer(self, name: str) -> None:
         """Note that the current task begins a step or wait. That answers each failure that the task can know of."""
+        self._influence.take()
         if handled_error() is not None:
             self._cleanups.append(name)
         if self._open:

@@ -19,6 +19,7 @@ from flowfabric.contract.step import NOTE, StepDone, StepInfo
 from flowfabric.deadlines import is_in_cancelled_scope
 from flowfabric.worker.held_calls import give_up
 from flowfabric.worker.replay.cancel_scopes import SUFFIX, expire, is_of_scopes
+from flowfabric.worker.replay.influence import Influence
 
 EXPIRED: Final = "time passed: "
 """Prefix of entries that list the timers which expired before the rest of their turn."""
@@ -73,6 +74,7 @@ class Timer(msgspec.Struct, eq=False, weakref=True):
     """The sequencer's idle time when it was set."""
     has_passed: bool = False
     """It is a limit that was over when the handler entered it."""
+    pass_influence: Callable[[], object] = bool
 
     @property
     def is_set(self) -> bool:
@@ -87,6 +89,7 @@ class Timer(msgspec.Struct, eq=False, weakref=True):
                 self.handle.cancel()  # it lets go of this timer and the sequencer
             if self.task is not None and not self.site.is_sleep:
                 give_up(self.task.get_coro())
+            self.pass_influence()
             self.callback()
 
     def is_among(self, objects: Container[int]) -> bool:
@@ -103,12 +106,14 @@ class Timers:
         self._all: Final[WeakSet[Timer]] = WeakSet()
         self._passed: deque[Timer] = deque()
         self._counts: Final[Counter[str]] = Counter()
+        self.influence: Final = Influence()
 
     def add(self, site: Site, callback: partial[object], *, has_passed: bool) -> Timer:
         """Number a new timer of the current task."""
         self._counts[site.function] += 1
         timer_id = (site.function, self._counts[site.function])
         self._all.add(timer := Timer(timer_id, site, asyncio.current_task(), callback, has_passed=has_passed))
+        timer.pass_influence = partial(self.influence.pass_on, timer.task, self.influence.take())
         if has_passed:
             self._passed.append(timer)
         return timer

@@ -1,0 +1,46 @@
+"""The failures that can have decided when a branch comes to a place.
+
+A branch is under the influence of the failures that it has got. It passes that on to the branches that it starts, and to
+all that go on between one of its events and the next event: it may have woken them by a lock or by its end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextvars import ContextVar
+from typing import Final
+
+Names = tuple[str, ...]
+
+NAMES_MAX: Final = 32
+"""So many failures stand for all."""
+OWN: Final = ContextVar[Names]("influence", default=())
+"""That of the current task."""
+
+
+def add(name: str) -> None:
+    """Note that the current task gets a failure."""
+    OWN.set(_join(OWN.get(), (name,)))
+
+
+class Influence:
+    """That of the latest event of one start of a handler."""
+
+    def __init__(self) -> None:
+        self._names: Names = ()
+        self._task_id: int = 0
+
+    def pass_on(self, task: object, names: Names, *, shares_turn: bool = False) -> None:
+        """Note that an event reaches a task that is under an influence."""
+        self._task_id = id(task)
+        self._names = _join(self._names, names) if shares_turn else names
+
+    def take(self) -> Names:
+        """Note that the current task goes on after the latest event, and return its influence."""
+        if self._names and id(asyncio.current_task()) != self._task_id:
+            OWN.set(_join(OWN.get(), self._names))
+        return OWN.get()
+
+
+def _join(names: Names, more: Names) -> Names:
+    return (*dict.fromkeys((*names, *more)),)[:NAMES_MAX] if more else names
