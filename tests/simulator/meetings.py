@@ -24,7 +24,20 @@ def runs_for(events: list[Event]) -> list[Event]:
         *_queue_at_a_gate(events),
         *_expired_scope(events),
         *_threads_at_a_cap(events),
+        *_step_beside_a_delay(events),
     ]
+
+
+def _step_beside_a_delay(events: list[Event]) -> list[Event]:
+    """Return a run that is cancelled after a step has ended in another branch's pause, in every 16th scenario."""
+    step = {"do": "step", "name": "beside", "seconds": 2, "undo": "after"}
+    items = [{"do": "step", "name": "step", "seconds": 1}, {"do": "delay", "name": "delay", "seconds": 5}]
+    plan = [
+        {"do": "gather", "name": "both", "items": [step, {"do": "series", "name": "series", "items": items}]}
+    ]
+    run = {"act": "submit", "id": "delayed", "namespace": "default", "kind": "retried", "t": 0, "plan": plan}
+    cancel = {"act": "operate", "run": "delayed", "t": 5, "ops": [{"op": "cancel", "x": 1}]}
+    return [run, cancel] * (len(events) % 16 == 3)
 
 
 def _threads_at_a_cap(events: list[Event]) -> list[Event]:
