@@ -124,7 +124,7 @@ class Branching:
             if isinstance(each, Paused) and not is_cleanup:
                 History.current.violate("a pause is a result", item, self.ctx.execution_id)
             if isinstance(each, BaseException) and ("raises" in item or not isinstance(each, StepFailed)):
-                if isinstance(each, StepFailed) and "'catch': 1" in repr(item):
+                if isinstance(each, StepFailed) and (item.get("in_turn") or "'catch': 1" in repr(item)):
                     self.note("holds")
                 raise each
         return ["failed" if isinstance(each, StepFailed) else each for each in found]
