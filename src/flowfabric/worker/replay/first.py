@@ -44,7 +44,10 @@ class _Race:
         self._entry: Final = entry
         self._was_at_once: Final = was_at_once
         """An earlier start's winner took no pause, so the branches before it got only to their first one."""
-        self.is_at_once: bool = was_at_once and stored is not None
+        self.is_at_once: bool = False
+        """The winner of this start's new choice took no pause."""
+        self._is_in_pause: Final = steps.run.pause is not None
+        """The pause then refuses the first branch at once, which is no choice."""
         self.stored: str | None = stored
         """The winner of an earlier start."""
         self.winner: str | None = None
@@ -87,7 +90,8 @@ class _Race:
             yield
         except (asyncio.CancelledError, PauseRequested):
             steps, name = self._steps, name_left_open(entry)
-            if self.is_at_once and not (self._was_at_once or steps.run.ended or steps.journal.has(name)):
+            is_noted = self._was_at_once or steps.journal.has(name)
+            if self.is_at_once and not (is_noted or self._is_in_pause or steps.run.ended):
                 note = StepDone(name=name, payload=Payload(b'""', NOTE))
                 steps.sequencer.store(note, is_event=False).add_done_callback(drop_error)
             raise
