@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from typing import Any
 
 import pytest
@@ -10,7 +11,7 @@ import pytest
 from flowfabric.contract import limits
 from flowfabric.contract.change import Change, ChangeSignal
 from flowfabric.contract.conditions import Single
-from flowfabric.contract.errors import InvalidInput
+from flowfabric.contract.errors import InvalidInput, Unavailable
 from tests.conformance.flow.building import ids_of, member
 from tests.conformance.world import TTL_MS, World, retrying
 
@@ -207,4 +208,30 @@ async def test_a_wait_passes_over_unwanted_changes(local: World, monkeypatch: py
         await local.create(namespace="other")
     wanted = await local.create()
     page = await local.change.read(after=after, namespace="default", wait_ms=5_000)
+    assert [each.execution_id for each in page.changes] == [wanted]
+
+
+@pytest.mark.every_store
+async def test_a_reader_gets_on_although_each_wait_meets_an_error(local: World, monkeypatch) -> None:
+    module = sys.modules[type(local.backend.change).__module__]
+    wait_for_changes = module.wait_for_changes
+
+    def failing(read_page, *args):
+        readers = [read_page] * 2
+
+        async def read_two(cursor):
+            if not readers:
+                raise Unavailable("all connections are in use")
+            return await readers.pop()(cursor)
+
+        return wait_for_changes(read_two, *args)
+
+    after = await begin(local)
+    for _ in range(30):
+        await local.create(namespace="other")
+    wanted = await local.create()
+    monkeypatch.setattr(module, "LOOKED_AT_MAX", 2)
+    monkeypatch.setattr(module, "wait_for_changes", failing)
+    while not (page := await local.change.read(after=after, namespace="default", wait_ms=5_000)).changes:
+        after = page.next_cursor
     assert [each.execution_id for each in page.changes] == [wanted]

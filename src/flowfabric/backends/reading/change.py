@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 
 from flowfabric.contract.change import ChangePage
 from flowfabric.contract.errors import InvalidInput
+from flowfabric.contract.transient import TRANSIENT
 
 
 async def wait_for_changes(
@@ -15,8 +16,11 @@ async def wait_for_changes(
     cursor: str,
     wait_ms: int,
 ) -> ChangePage:
-    """Read pages from a cursor on until one has news. Sleep only at the end of the feed: old entries wake no reader."""
-    until = time.monotonic() + wait_ms / 1_000
+    """Read pages from a cursor on until one has news. Sleep only at the end of the feed: old entries wake no reader.
+
+    If the store fails after some pages, return their cursor. Else a reader that is far behind would start over each time.
+    """
+    first, until = cursor, time.monotonic() + wait_ms / 1_000
 
     async def look() -> ChangePage:
         nonlocal cursor
@@ -26,7 +30,12 @@ async def wait_for_changes(
             if is_at_end or _has_news(page) or time.monotonic() >= until:
                 return page
 
-    return await wait_for(look, _has_news, wait_ms=wait_ms)
+    try:
+        return await wait_for(look, _has_news, wait_ms=wait_ms)
+    except TRANSIENT:
+        if cursor == first:
+            raise
+        return ChangePage(changes=(), next_cursor=cursor, trimmed=False)
 
 
 def number_of(cursor: str | None) -> int | None:
