@@ -28,16 +28,20 @@ class Influence:
 
     def __init__(self) -> None:
         self._names: Names = ()
-        self._task_id: int = 0
+        self._task_ids: set[int] = set()
+        """Of the tasks that have got an event of their own in that turn."""
 
     def pass_on(self, task: object, names: Names, *, shares_turn: bool = False) -> None:
         """Note that an event reaches a task that is under an influence."""
-        self._task_id = id(task)
-        self._names = _join(self._names, names) if shares_turn else names
+        if not shares_turn:
+            self._names = ()
+            self._task_ids.clear()
+        self._names = _join(self._names, names)
+        self._task_ids.add(id(task))
 
     def take(self) -> Names:
         """Note that the current task goes on after the latest event, and return its influence."""
-        if self._names and id(asyncio.current_task()) != self._task_id:
+        if self._names and id(asyncio.current_task()) not in self._task_ids:
             OWN.set(_join(OWN.get(), self._names))
         return OWN.get()
 

@@ -120,6 +120,12 @@ class OpenWaits:
         if finished is not None and not is_in_step() and not cancels_of(asyncio.current_task()):
             await asyncio.wait((finished,))
 
+    async def stop_if_left_behind(self) -> None:
+        """Cancel a branch that goes on after the handler's end, once the running steps have finished."""
+        if self._steps.finished is not None and not is_in_step():
+            await self.let_steps_finish()
+            self._steps.check_may_begin()
+
     def consider(self) -> None:
         """See whether nothing but waits is left of the handler."""
         if self._steps.running:
