@@ -18,7 +18,7 @@ async def wait_for_changes(
 ) -> ChangePage:
     """Read pages from a cursor on until one has news. Sleep only at the end of the feed: old entries wake no reader.
 
-    If the store fails after some pages, return their cursor. Else a reader that is far behind would start over each time.
+    If the store fails after some pages, return their cursor. Else a reader far behind would start over each time.
     """
     first, until = cursor, time.monotonic() + wait_ms / 1_000
 

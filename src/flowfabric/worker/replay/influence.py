@@ -1,7 +1,7 @@
 """The failures that can have decided when a branch comes to a place.
 
-A branch is under the influence of the failures that it has got. It passes that on to the branches that it starts, and to
-all that go on between one of its events and the next event: it may have woken them by a lock or by its end.
+A branch is under the influence of the failures that it has got. It passes that on to the branches that it starts, and
+to all that go on between one of its events and the next event: it may have woken them by a lock or by its end.
 """
 
 from __future__ import annotations
