@@ -25,7 +25,37 @@ def runs_for(events: list[Event]) -> list[Event]:
         *_expired_scope(events),
         *_threads_at_a_cap(events),
         *_step_beside_a_delay(events),
+        *_contested_numbers(events),
+        *_cancel_amid_frames(events),
     ]
+
+
+def _contested_numbers(events: list[Event]) -> list[Event]:
+    """Return runs that number a call just after a cancel, and beside a failed branch, in every 16th scenario."""
+
+    def call(name: str, seconds: int = 0) -> Item:
+        item = {"do": "call", "how": "call", "catch": 0, "unnamed": 1, "kinds": ["simple"]}
+        return item | {"name": name, "plans": [[{"do": "step", "name": name, "seconds": seconds}]]}
+
+    step, nap = {"do": "step", "name": "step", "seconds": 1}, {"do": "sleep", "name": "nap", "seconds": 1}
+    race = {"do": "race", "name": "race", "items": [call("call0", 3), step], "first": 1}
+    branches = [
+        {"do": "series", "name": f"series{at}", "items": [work, call(f"call{at}")]}
+        for at, work in enumerate([{"do": "fail", "name": "fail", "times": 1, "once": 1}, step])
+    ]
+    collect = {"do": "collect", "name": "collect", "items": branches, "raises": 1}
+    run = {"act": "submit", "namespace": "default", "t": 0}
+    return [
+        run | {"id": "passes", "kind": "simple", "plan": [race, call("call1"), nap]},
+        run | {"id": "overtaken", "kind": "retried", "plan": [collect]},
+    ] * (len(events) % 16 == 5)
+
+
+def _cancel_amid_frames(events: list[Event]) -> list[Event]:
+    """Return a run whose append is first to hear of a cancel, in every 16th scenario."""
+    run = {"act": "submit", "id": "cut-short", "namespace": "default", "kind": "simple", "t": 0}
+    cancel = {"act": "operate", "run": "cut-short", "on": "streamed", "nth": 1, "after": 0}
+    return [run | {"plan": FRAMES}, cancel | {"ops": [{"op": "cancel", "x": 0}]}] * (len(events) % 16 == 5)
 
 
 def _step_beside_a_delay(events: list[Event]) -> list[Event]:
