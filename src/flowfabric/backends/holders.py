@@ -1,4 +1,4 @@
-"""Naming the processes of this machine that have a file or a connection open, for whoever has to stop them.
+"""Names of the processes of this machine that have a file or a connection open, so that an operator can stop them.
 
 Linux tells in /proc, of other users' processes only to root. No option of a command line may be shown,
 because it may hold a secret.
@@ -7,7 +7,9 @@ because it may hold a secret.
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Collection, Iterable, Iterator
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
 from typing import Final
 
@@ -21,11 +23,11 @@ def with_file(path: Path) -> list[str]:
     return [name for pid, name in _with_open({str(path.resolve())}) if pid != os.getpid()]
 
 
-def describe_peers(addresses: Iterable[str]) -> list[str]:
-    """Return where connections come from, `host:port`, with the process beside it when that runs here."""
+def describe_peers(connections: Iterable[tuple[str, int]]) -> list[str]:
+    """Describe connections, each as a client's `host:port` and the server's port, with their processes if local."""
     return [
-        ": ".join([address, *(name for _, name in _with_open(_sockets_from(address)))])
-        for address in addresses
+        ": ".join([address, *(name for _, name in _with_open(_sockets_of(address, server_port)))])
+        for address, server_port in connections
     ]
 
 
@@ -61,9 +63,13 @@ def _name_of(process: Path) -> str:
     return " ".join(shown)
 
 
-def _sockets_from(address: str) -> set[str]:
-    """Return the links of sockets of this machine whose own end has the port of an address."""
-    port = address.rpartition(":")[2]
+def _sockets_of(address: str, server_port: int) -> set[str]:
+    """Return the links of a connection's sockets. A port alone names none: connections to other servers share it."""
+    host, _, port = address.rpartition(":")
+    try:
+        own = _unmapped(ip_address(host.strip("[]"))), int(port)
+    except ValueError:  # a Unix socket, or a hidden address
+        return set()
     found: set[str] = set()
     for name in _SOCKETS:
         try:
@@ -71,6 +77,17 @@ def _sockets_from(address: str) -> set[str]:
         except OSError:
             continue
         for fields in map(str.split, lines):
-            if port.isdecimal() and int(fields[1].rpartition(":")[2], 16) == int(port):
+            if fields[2].endswith(f":{server_port:04X}") and _parse_end(fields[1]) == own:
                 found.add(f"socket:[{fields[9]}]")
     return found
+
+
+def _parse_end(text: str) -> tuple[IPv4Address | IPv6Address, int]:
+    """Read one end of a socket in /proc. Its host consists of 32-bit words in the machine's byte order."""
+    host, _, port = text.partition(":")
+    words = (int(host[at : at + 8], 16).to_bytes(4, sys.byteorder) for at in range(0, len(host), 8))
+    return _unmapped(ip_address(b"".join(words))), int(port, 16)
+
+
+def _unmapped(host: IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:
+    return (host.ipv4_mapped or host) if isinstance(host, IPv6Address) else host

@@ -56,12 +56,14 @@ async def test_it_waits_for_older_processes_to_go(old: str, monkeypatch: pytest.
     clock = ManualClock(start_ms=START_MS)
     (before,) = await raw.execute(keys.GLOBAL_SLOT, [("HGET", keys.META, server_check.LAYOUT_FIELD)])
     await raw.subscriber().add(keys.OLDER_CATALOG_CHANNELS[0].encode(), keys.GLOBAL_SLOT, lambda _: None)
-    with monkeypatch.context() as patched, pytest.raises(Misuse, match="stop every server"):
+    with monkeypatch.context() as patched, pytest.raises(Misuse, match="stop every server") as refused:
         patched.setattr(upgrading, "PATIENCE_S", 0)
         async with opened(old, clock=clock):
             pass
     (after,) = await raw.execute(keys.GLOBAL_SLOT, [("HGET", keys.META, server_check.LAYOUT_FIELD)])
     assert after == before
+    if Path("/proc/net/tcp").exists():
+        assert "something still has it open" in str(refused.value), "its own connections are left out"
     await raw.close()
     async with opened(old, clock=clock) as (backend,):
         assert not (await backend.maintenance.fsck()).findings

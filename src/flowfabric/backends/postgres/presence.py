@@ -26,9 +26,9 @@ async def older_than(schema: int, connection: Connection) -> list[str]:
     """Return the addresses that processes of older versions are connected from, one for each connection."""
     # Within a transaction one look is remembered.
     await connection.execute(_SQL["look_again"])
-    found: list[str] = []
+    found: list[tuple[str, int]] = []
     for row in await connection.fetch(_SQL["connected"]):
         name = _NAME.fullmatch(row["name"])
         if name is not None and int(name[1] or 0) < schema:
-            found.append(row["address"])
+            found.append((row["address"], row["server_port"]))
     return holders.describe_peers(found)

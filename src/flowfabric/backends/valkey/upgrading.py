@@ -117,11 +117,9 @@ async def _name_clients(client: Client) -> list[str]:
     if not isinstance(listed, bytes):
         return []
     lines = [dict(_fields(line)) for line in reply.text(listed).splitlines()]
-    return [
-        each
-        for each in holders.describe_peers(line["addr"] for line in lines if line.get("name") == CLIENT_NAME)
-        if f"process {os.getpid()} " not in each
-    ]
+    ours = (line for line in lines if line.get("name") == CLIENT_NAME)
+    connections = ((line["addr"], int(line.get("laddr", "").rpartition(":")[2] or 0)) for line in ours)
+    return [each for each in holders.describe_peers(connections) if f"process {os.getpid()} " not in each]
 
 
 def _fields(line: str) -> Iterator[tuple[str, str]]:
