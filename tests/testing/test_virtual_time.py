@@ -65,28 +65,31 @@ def test_a_thread_of_an_earlier_test_is_not_awaited() -> None:
         may_end.set()
 
 
+@pytest.mark.timeout(30)
 def test_a_thread_that_ends_while_the_loop_looks_for_threads_is_awaited() -> None:
     """Its result comes after the loop has polled its sockets, and the thread no longer counts as busy."""
-    may_end = threading.Event()
+    may_end, threads = threading.Event(), Future()
+
+    def work() -> None:
+        threads.set_result(threading.current_thread())
+        may_end.wait()
 
     class Overtaken(VirtualLoop):
         def _has_threads_of_anyio(self) -> bool:
-            may_end.set()
-            for thread in threading.enumerate():
-                if thread.name == "AnyIO worker thread":
-                    thread.queue.join()
+            if not may_end.is_set():
+                # Join no other thread's queue: older versions leave the order to stop unfinished.
+                thread = threads.result()
+                may_end.set()
+                thread.queue.join()
             return super()._has_threads_of_anyio()
 
     async def main() -> bool:
-        working = asyncio.create_task(anyio.to_thread.run_sync(may_end.wait))
-        await loop.wait_idle()
+        working = asyncio.create_task(anyio.to_thread.run_sync(work))
+        await asyncio.get_running_loop().wait_idle()
         return working.done()
 
-    loop = Overtaken(lambda _: None)
-    try:
-        assert loop.run_until_complete(main())
-    finally:
-        loop.close()
+    with asyncio.Runner(loop_factory=lambda: Overtaken(lambda _: None)) as runner:
+        assert runner.run(main())
 
 
 @pytest.mark.parametrize("start_s", [0.1, 1e7])
