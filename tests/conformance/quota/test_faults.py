@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import uuid
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import count
@@ -291,25 +292,31 @@ async def test_the_book_is_away(world: World) -> None:
     assert len(leases) == CAP and {lease.execution_id for lease in leases} < set(limited)
 
 
-async def test_a_run_is_put_back_after_a_second_failure(local: World, monkeypatch) -> None:
-    """The claim succeeds with another run, so no repetition finds the lease."""
+@pytest.mark.parametrize("count", [0, 1, 3, 8])
+async def test_no_lease_is_left_while_the_store_refuses_calls(local: World, monkeypatch, count: int) -> None:
+    """The book fails, then putting the run back. An answer with the other run would end the claim's repetitions."""
     monkeypatch.setattr("flowfabric.backends.composed.limits.implied.FRESH_FOR_S", 600)
     await local.budget.create(budget_id="b", hard={"tokens": 60})
     limited, free = await local.create(policy=LIMITED), await local.create(kind="free")
-    failures: list[Callable[[str], bool]] = []
+    refusals = 0
 
     class Failing(Process):
         async def reach(self, call: Any, argument: Any) -> Any:
-            if failures and isinstance(argument, DecisionRequest) and failures[0](argument.execution_id):
-                del failures[0]
+            nonlocal refusals
+            if refusals and isinstance(argument, DecisionRequest):
+                refusals -= 1
                 raise Unavailable("no connection")
             return await call(argument)
 
     process = Failing(local.backend)
     await process.lease.claim(claiming(lanes=("other",)))
-    failures += [is_book, limited.__eq__]
-    assert [each.execution_id for each in (await process.lease.claim(claiming())).leases] == [free]
-    assert (failures, await local.state(limited)) == ([], "waiting")
+    refusals, claim, answer = 1 + count, claiming(claim_id=str(uuid.uuid4())), None
+    while answer is None:
+        with suppress(Unavailable):
+            answer = await process.lease.claim(claim)
+    held = {each.execution_id for each in answer.leases}
+    assert free in held
+    assert await local.state(limited) == ("active" if limited in held else "waiting")
 
 
 async def test_the_book_is_away_when_a_grant_is_used(local: World) -> None:

@@ -51,8 +51,6 @@ DENIED_MAX: Final = 8
 """How often one claim leases again, without a pause, after all its leases were denied."""
 LINED_UP_MAX: Final = 64
 """How often it does so besides because runs went into lines, and how many runs it leases at a time in the end."""
-PUT_BACK_TRIES: Final = 3
-"""After so many failures a lease is left to run out."""
 ADMITTED_MAX: Final = 65_536
 DRAIN_AFTER: Final = 4
 """Admissions in quick succession, without a denial, after which releases wait for the next one."""
@@ -306,22 +304,21 @@ class Admission:
         return tuple([lease for lease in pending.leases if lease.execution_id not in denials])
 
     async def _hold_back(self, pending: _Pending) -> tuple[Lease, ...]:
-        """Put runs with limits back while the book is away; return other leases, as many as the claim takes."""
+        """Put runs with limits back while the book is away; return other leases, as many as the claim takes.
+
+        Return none if a run could not be put back: only a repetition of the claim finds its lease.
+        """
         others = [lease for lease in pending.leases if lease.execution_id not in pending.runs]
         limited = [lease for lease in pending.leases if lease.execution_id in pending.runs]
         for lease in limited:
             self._gates.close_unread(lease, pending.runs[lease.execution_id])
-
-        async def put_back(lease: Lease) -> None:
-            # The answer waits for the others: a repetition must not get a lease that is on its way back.
-            for _ in range(PUT_BACK_TRIES):
-                with suppress(FlowFabricError):
-                    await deny(self._decided, lease, Denial())
-                    return
-
+        denying = (deny(self._decided, lease, Denial()) for lease in (*limited, *others[pending.most :]))
         with suppress(TimeoutError):
             async with within(HANDED_BACK_WITHIN_S):
-                await asyncio.gather(*map(put_back, (*limited, *others[pending.most :])))
+                # All end before the answer: a repetition must not get a lease that is on its way back.
+                ends = await asyncio.gather(*denying, return_exceptions=True)
+                if any(isinstance(end, BaseException) for end in ends):
+                    return ()
         return tuple(others[: pending.most])
 
     # Releasing ----------------------------------------------------------------------------------------------------
