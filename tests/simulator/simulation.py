@@ -48,6 +48,7 @@ from tests.simulator import (
     store_checks,
     successes,
     task_checks,
+    wait_checks,
     warning_checks,
 )
 from tests.simulator.clients import Clients
@@ -106,6 +107,7 @@ def simulate(case: Case, history_file: Path | None = None) -> Report:
     limits.RETENTION_TO_UNDO_MS = RETENTION_TO_UNDO_MS
     limits.RETENTION_OF_KEYED_FLOW_MS = RETENTION_MS
     ids._stock.cache_clear()
+    wait_checks.watch_waits()
     loop = (RealTimeLoop if case.url else Loop)(case.seed)
     simulation = Simulation(case)
     history = simulation.history
@@ -280,6 +282,7 @@ class Simulation:
             run_checks,
             attempt_checks,
             task_checks,
+            wait_checks,
             warning_checks,
             limit_checks,
             overruns,

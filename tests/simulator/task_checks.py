@@ -459,8 +459,13 @@ def check_errors(outcome: Outcome, history: History) -> None:
 
 def _has_other_numbers(outcome: Outcome, history: History, run: str) -> bool:
     """Whether a numbered step may get the name of one that a time limit has cut off."""
-    is_warned = any(run in line and "was undone, and is not done again" in line for line in history.warnings)
-    return is_warned or not outcome.knows_its_steps(run)
+    lines = "".join(line for line in history.warnings if run in line)
+    is_warned = "was undone, and is not done again" in lines
+    return (
+        is_warned
+        or ("got its number" in lines and outcome.was_rerun(run))
+        or not outcome.knows_its_steps(run)
+    )
 
 
 def _is_answer(error: object) -> bool:

@@ -22,8 +22,9 @@ timers, with `cancel_scopes` for AnyIO.
 `large_results` reads a result before its turn.
 `late_cancels` lets a stored result arrive before a cancel, and `cleanups` gives a slow cancel a turn. `in_pause` has
 the timers and cancels while a pause waits for running steps.
-`open_waits` suspends a handler that runs no step, and `outside_steps` warns of other work that this cuts off. `first`
-is `ctx.first`. `frames` keeps a stream from repeating itself. `by_input` names the steps of frameworks that begin them
+`open_waits` suspends a handler that runs no step, and `outside_steps` warns of other work that this cuts off. `watch`
+ends the waits of one that does. `first` is `ctx.first`.
+`frames` keeps a stream from repeating itself. `by_input` names the steps of frameworks that begin them
 in any order. `detours` keeps the numbered names after a forgotten failure from going to other work;
 `influence` leaves out the branches that it has not reached, and `failed_branches` adds the calls beside a branch that
 has failed outside of steps.

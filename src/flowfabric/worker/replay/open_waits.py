@@ -7,12 +7,10 @@ wake it when all have succeeded or one has not, because a start for each would c
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+from collections.abc import AsyncGenerator, Collection, Sequence
 from contextlib import suppress
 from types import CodeType
 from typing import TYPE_CHECKING, Any, Final
-
-import msgspec
 
 from flowfabric.blocks import async_block
 from flowfabric.contract import limits
@@ -27,6 +25,7 @@ from flowfabric.worker.errors import HandlerError, PauseRequested
 from flowfabric.worker.in_step import Scope, is_in_step
 from flowfabric.worker.replay.libraries import find_working_library
 from flowfabric.worker.replay.outside_steps import warn_if_cut_off
+from flowfabric.worker.replay.watch import OpenWait, Waiter, Watch
 
 if TYPE_CHECKING:
     from flowfabric.worker.steps import Steps
@@ -37,8 +36,6 @@ FRAMEWORK_ROUNDS: Final = 200
 """Rounds of the event loop in which an agent or graph gets from one step to the next, before a wait stops it."""
 LIBRARY_GRACE_S: Final = 10.0
 """Time in which an agent or graph in a branch gets to its next step, before a wait stops it."""
-LOOK_AGAIN_MIN_S: Final = 0.05
-"""Else a wait that was nearly over would keep the event loop busy while an outage holds up the suspension."""
 _NO_SUCCESS: Final = (
     TerminalOutcome.FAILED,
     TerminalOutcome.CANCELLED,
@@ -47,30 +44,14 @@ _NO_SUCCESS: Final = (
 )
 
 
-class OpenWait(msgspec.Struct):
-    """A wait without an answer."""
-
-    name: str
-    condition: Condition
-    reason: SuspensionReason
-    expires_at_ms: int | None
-    look_after_s: float | None = None
-    """Set for a wait that can end while steps run beside it."""
-
-
-class _Waiter(msgspec.Struct):
-    wait: OpenWait
-    how: asyncio.Future[PauseRequested]
-    task: asyncio.Task[Any] | None
-
-
 class OpenWaits:
     """The open waits of one start of a handler. Belongs to the worker's event loop."""
 
     def __init__(self, steps: Steps) -> None:
         self._steps: Final = steps
         self._run: Final = steps.run
-        self._open: dict[str, _Waiter] = {}
+        self._open: dict[str, Waiter] = {}
+        self._watch: Final = Watch(steps, self._open.values())
         self._considering: asyncio.Task[None] | None = None
         self._idle: asyncio.Future[None] | None = None
         self._is_closed: bool = False
@@ -92,27 +73,24 @@ class OpenWaits:
         finally:
             self.asking.remove(asyncio.current_task())
 
-    async def until_suspended(self, wait: OpenWait, runs_steps: Callable[[], bool]) -> PauseRequested | None:
-        """Return how this start of the handler ends, once it only waits; None when it is time to look again."""
-        how: asyncio.Future[PauseRequested] = asyncio.get_running_loop().create_future()
-        self._open[wait.name] = _Waiter(wait, how, asyncio.current_task())
+    async def until_suspended(self, wait: OpenWait) -> PauseRequested | None:
+        """Return how this start of the handler ends, once it only waits; None if the wait may be over before."""
+        how: asyncio.Future[PauseRequested | None] = self._run.loop.create_future()
+        self._open[wait.name] = Waiter(wait, how, asyncio.current_task(), self._run.loop.time())
         if self._is_closed:
             how.cancel()
+        else:
+            self._watch.add(wait)
         self.consider()
         try:
-            after_s = wait.look_after_s
-            while after_s is not None and not how.done():
-                await asyncio.wait((how,), timeout=after_s)
-                after_s = max(after_s, LOOK_AGAIN_MIN_S)
-                # Without steps the handler is about to be suspended, and looks would keep it from that.
-                if not how.done() and (runs_steps() or self._grace is not None):
-                    return None
             return await how
         except asyncio.CancelledError:
             await self.let_steps_finish()
             raise
         finally:
             self._open.pop(wait.name, None)
+            if not self._open:
+                self._watch.stop()
 
     async def let_steps_finish(self) -> None:
         """Hold a branch that the handler's end stops: a race or AnyIO's task group would cancel the running steps."""
@@ -157,12 +135,14 @@ class OpenWaits:
     @property
     def is_working(self) -> bool:
         """Whether a wait is open or being considered."""
-        return bool(self._open) or (self._considering is not None and not self._considering.done())
+        is_considering = self._considering is not None and not self._considering.done()
+        return bool(self._open) or is_considering or self._watch.is_reading
 
     def close(self) -> None:
         """Wait no more: the handler has ended."""
         self._is_closed = True
         self._cancel_grace()
+        self._watch.stop()
         for waiter in self._open.values():
             waiter.how.cancel()
 
@@ -209,7 +189,9 @@ class OpenWaits:
         # The handler's next call raises the same error.
         with suppress(FlowFabricError, HandlerError, asyncio.CancelledError):
             await self._steps.failures.keep()
-        for _ in range(ROUNDS_BEFORE_PAUSE if self._run.names_by_input is None else FRAMEWORK_ROUNDS):
+        rounds = ROUNDS_BEFORE_PAUSE if self._run.names_by_input is None else FRAMEWORK_ROUNDS
+        while rounds > 0 or any(waiter.is_woken for waiter in self._open.values()):
+            rounds -= 1
             await asyncio.sleep(0)
             if self._steps.running or self._run.ended:
                 self._considering = None
@@ -245,7 +227,7 @@ class OpenWaits:
             stop(each for each in tasks if each is not own)
 
 
-def _cancel_and_find_gathered(own: asyncio.Task[Any], waiters: Sequence[_Waiter]) -> set[str]:
+def _cancel_and_find_gathered(own: asyncio.Task[Any], waiters: Sequence[Waiter]) -> set[str]:
     """Cancel the handler's own task, and return the names of the calls that it has passed to `asyncio.gather`.
 
     A cancel passes through `gather` at once, but not through `wait`, `as_completed` or a task group. It also passes
