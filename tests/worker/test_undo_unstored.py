@@ -8,6 +8,8 @@ import pytest
 
 from flowfabric import App, Context, StepFailed
 from flowfabric.contract import limits
+from flowfabric.contract.lane import LaneSetState
+from flowfabric.contract.states import LaneState
 from flowfabric.worker import kept_undos
 from tests.worker.travel import book, both, broken, happened, release, undone
 
@@ -159,3 +161,33 @@ async def test_a_call_is_undone_in_one_way_if_replays_differ(ff, first_knows: bo
     await ff.advance(minutes=1)
     assert len(replays) > 1 and undone() == [f"release {first}", "release hotel"]
     assert (await run.describe()).undoing.public_state.value == "completed"
+
+
+@app.task
+async def renamed(ctx: Context, count: int, is_step_stored: bool) -> None:
+    name, formerly = ("seat", "flight") if "deployed" in broken else ("flight", ())
+    if is_step_stored:
+        await ctx.step(name, int, formerly=formerly)
+    for number in range(count):
+        await ctx.undo(name, release, f"flight {number}", formerly=formerly)
+    await ctx.wait_for_signal("confirmed")
+
+
+@pytest.mark.parametrize("is_step_stored", [False, True])
+@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize("has_begun", [False, True])
+async def test_a_later_undoing_knows_the_former_name(ff, count, is_step_stored, has_begun) -> None:
+    """The function runs again only if the rerun has begun."""
+    run = ff.client.run((await ff.submit(renamed, count, is_step_stored)).id)
+    await run.cancel()
+    await ff.advance(minutes=1)
+    first = undone()
+    broken.add("deployed")
+    if not has_begun:
+        await ff.backend.lane.set_state(LaneSetState(lane="default", state=LaneState.PAUSED))
+    await run.rerun()
+    await ff.advance(seconds=1)
+    await run.cancel()
+    await ff.backend.lane.set_state(LaneSetState(lane="default", state=LaneState.ACTIVE))
+    await ff.advance(minutes=1)
+    assert (len(first), undone()) == (count, first * has_begun)

@@ -43,6 +43,8 @@ class Undo(msgspec.Struct, frozen=True):
     kwargs: Mapping[str, Any] = _NOTHING
     registered: dict[str, Any] | None = None
     """The arguments as plain JSON values at the registration, if it was read or replayed and they have such."""
+    formerly: Sequence[str] = ()
+    """The step's former names. They are not stored."""
 
 
 class UndoEntry(msgspec.Struct, frozen=True, array_like=True):

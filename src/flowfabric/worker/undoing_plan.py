@@ -65,6 +65,8 @@ class Undoable(msgspec.Struct, frozen=True):
     """It was registered inside of a step."""
     is_unstored: bool = False
     """Only the handler knows it."""
+    formerly: Sequence[str] = ()
+    """Other names under which an earlier undoing may have it, if the journal has no name for it."""
 
     def is_covered_by(self, former: UndoRecord | None, attempt_index: int) -> bool:
         """Say whether another undoing has undone it: a rerun may end before it has done anything again."""
@@ -244,5 +246,8 @@ def _add_unstored(
         is_done = (step is not None and step.outcome == "done") or past.has_succeeded_late(undo.name)
         if is_done or not past.missed or not stretch.kept.to_undo:  # else new code would undo work never done
             place = max(place, stretch.place_of(step))
-            found.append(Undoable(name, place, undo, call=call, entry=step, is_unstored=True))
+            formerly = [undone_name(each, stretch.earlier) for each in undo.formerly]
+            found.append(
+                Undoable(name, place, undo, call=call, entry=step, is_unstored=True, formerly=formerly)
+            )
     return len(found) > count
