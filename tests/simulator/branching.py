@@ -11,6 +11,7 @@ import anyio
 
 from flowfabric import Paused, PermanentError, StepFailed
 from flowfabric.deadlines import drop_error
+from flowfabric.worker.replay.failures import is_of_steps
 from tests.simulator.history import History
 from tests.simulator.loop import now
 
@@ -124,7 +125,7 @@ class Branching:
             if isinstance(each, Paused) and not is_cleanup:
                 History.current.violate("a pause is a result", item, self.ctx.execution_id)
             if isinstance(each, BaseException) and ("raises" in item or not isinstance(each, StepFailed)):
-                if isinstance(each, StepFailed) and (item.get("in_turn") or "'catch': 1" in repr(item)):
+                if is_of_steps(each) and (item.get("in_turn") or "'catch': 1" in repr(item)):
                     self.note("holds")
                 raise each
         return ["failed" if isinstance(each, StepFailed) else each for each in found]

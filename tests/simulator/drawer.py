@@ -67,19 +67,6 @@ def _named(item: Item) -> Item:
     return {key: item[key] for key in item if key not in ("unique", "unnamed")} | inner
 
 
-def without_numbers_beside_errors(item: Item) -> Item:
-    """Name the steps of branches if one of them fails outside of steps, as the manual says."""
-
-    def fails(each: Item) -> bool:
-        return each["do"] == "fail" or any(map(fails, each.get("items", [])))
-
-    def strip(each: Item) -> Item:
-        inner = {"items": [*map(strip, each["items"])]} if "items" in each else {}
-        return {key: each[key] for key in each if key != "unique"} | inner
-
-    return strip(item) if fails(item) else item
-
-
 def draw_operation(chance: random.Random, names: list[str]) -> dict[str, Any]:
     (name,) = chance.choices(names, [FREQUENT.get(name, 1) for name in names])
     return {"op": name, "x": chance.randrange(10**6)}
@@ -362,4 +349,4 @@ class Drawer:
                 )
                 if is_renamed:  # so that a deploy finds it under way
                     item["plans"][0].append({"do": "sleep", "name": f"sleep{place}.last", "seconds": 8})
-        return item if do == "series" else without_numbers_beside_errors(item)
+        return item

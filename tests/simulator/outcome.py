@@ -206,14 +206,18 @@ class Outcome:
         return (
             bool(history.counts[run, "note swapped"])
             and any(run in line and "got its number" in line for line in history.warnings)
-            and (self.has_forgotten_timers(run) or bool(history.counts[run, "note holds"]))
+            and (
+                self.has_forgotten_timers(run)
+                or any(history.counts[run, f"note {each}"] for each in ("holds", "fails"))
+            )
         )
 
     def may_swap_calls(self, run: str) -> bool:
-        """Whether a start has lost its lease after a branch failed outside of steps, before it could note its calls."""
+        """Whether a start has lost its lease after a branch failed outside of steps, before it noted its numbers."""
         failed = {note.epoch for note in self._history.notes["fails"] if note.run == run}
         calls = (each for each in self._history.requested("flow.call") if each.execution_id == run)
-        failed &= {each.fence.lease_epoch for each in calls} if failed else set()
+        if failed and not self._history.counts[run, "note swapped"]:
+            failed &= {each.fence.lease_epoch for each in calls}
         if not failed or run not in self.runs:
             return bool(failed)
         ends = (note for note in self._history.notes["end"] if note.run == run and note.reason == "cancelled")

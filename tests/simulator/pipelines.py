@@ -16,7 +16,6 @@ from tests.simulator.drawer import (
     Event,
     draw_operation,
     favour,
-    without_numbers_beside_errors,
 )
 
 WORK = (
@@ -50,7 +49,7 @@ def draw_run(drawer: Drawer, run: str) -> list[Event]:
         items = chance.choice(branches)["items"]
         items.insert(chance.randrange(len(items)), {"do": "fail", "name": "failp", "times": 1, "once": 1})
     plan = [
-        without_numbers_beside_errors({"do": together, "name": f"{together}p", "items": branches}),
+        {"do": together, "name": f"{together}p", "items": branches},
         {"do": "sleep", "name": "sleep", "seconds": 1},
     ]
     plan += chance.choice(

@@ -48,10 +48,12 @@ def check_warnings(outcome: Outcome, history: History) -> None:
         is_racy = " came before " in found[1] and history.counts[found[2], "note has_threads"]
         may_detour = any(
             history.counts[found[2], f"note {each}"]
-            for each in ("holds", "limits", "drops_a_failure", "tidies")
+            for each in ("holds", "limits", "drops_a_failure", "tidies", "fails")
         )
         if "got its number after" in found[1]:
             is_racy = may_detour or outcome.has_forgotten_timers(found[2])
+        if "a time limit or race that cut off" in found[1]:
+            is_racy = history.counts[found[2], "note fails"]
         if not (is_idle or is_limited or is_left or is_racy) and not _is_left_by_gather(
             history, found[2], found[1]
         ):

@@ -317,3 +317,13 @@ async def test_calls_take_no_stored_results_of_a_failed_branch_in_silence(ff, fa
     found, lines = await finish(ff, goes_on_without, failing)
     is_warned = any("now gets another `text`" in line for line in lines)
     assert is_warned == (found != [each for each in "abc" if each != failing]) == (failing != "c")
+
+
+@pytest.mark.parametrize("joins", ["collects", "waits"])
+@pytest.mark.parametrize("rounds", [[], [0, 0, 0], [2, 1, 0], [0, 2, 1]], ids=str)
+@pytest.mark.parametrize("failures", [[0, 0, 0], [1, 0, 0], [0, 1, 0], [0, 0, 1], [2, 1, 0]], ids=str)
+async def test_a_branch_that_has_failed_outside_of_steps_swaps_no_numbers_in_silence(
+    ff, joins, failures, rounds
+) -> None:
+    found, lines = await finish(ff, fans_out, "step", joins, failures, rounds)
+    assert any("got its number after" in line for line in lines) == (found != [*"012"])

@@ -60,15 +60,17 @@ def _count_alike(one: str, other: str) -> int:
 
 def note_rejection(steps: Steps, kept: StoredJournal, former: str) -> None:
     """Keep a step under suspicion: the rejected one may have been added just before its renaming."""
-    steps.rejected[former] = not _is_behind(steps, kept)
+    steps.departures.rejected[former] = not _is_behind(steps, kept)
 
 
 def _find_rejected(steps: Steps, kept: StoredJournal) -> list[str]:
     """Name the steps that get another question."""
-    if not steps.rejected or not _is_behind(steps, kept):
+    if not steps.departures.rejected or not _is_behind(steps, kept):
         return []
     notes = [each.payload.data for name, each in kept.steps.items() if name.endswith(_SUSPECT)]
-    names = (each for each in steps.rejected if not steps.was_requested(tried_name(each, kept.steps)))
+    names = (
+        each for each in steps.departures.rejected if not steps.was_requested(tried_name(each, kept.steps))
+    )
     return [each for each in names if notes.count(msgspec.json.encode(each)) < CANDIDATES_MAX]
 
 
@@ -76,7 +78,9 @@ def _is_behind(steps: Steps, kept: StoredJournal) -> bool:
     """Say whether the run had reached a step or wait that lies ahead. Each new step before that is new code."""
     keys = (key for key, each in kept.waitpoints.items() if not (each.is_early or key in steps.inboxes))
     own = (called_by(key) or key for key in keys if not (key.endswith(QUESTION) or is_budget_question(key)))
-    return bool(left_of(steps)) or not all(steps.was_requested(each) or each in steps.decided for each in own)
+    return bool(left_of(steps)) or not all(
+        steps.was_requested(each) or each in steps.departures.decided for each in own
+    )
 
 
 async def _find_missing(steps: Steps, kept: StoredJournal) -> set[str] | None:
@@ -108,8 +112,8 @@ def question_about(name: str, former: str) -> tuple[str, str]:
 
 async def approve_renaming(steps: Steps, name: str, former: str) -> None:
     """Have a new name stand for a former one from now on, also in `ctx.undo`: one payment has one refund."""
-    steps.rejected.pop(former, None)
-    steps.renamed[name] = former
+    steps.departures.rejected.pop(former, None)
+    steps.departures.renamed[name] = former
     await known_name(steps, name)  # first: after a crash here, the next start comes to the answer again
     entry = StepDone(name=name_beside(name, FORMER), payload=Payload(msgspec.json.encode(former), NOTE))
     await steps.sequencer.store(entry)

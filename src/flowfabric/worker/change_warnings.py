@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from flowfabric.contract.relations import UNDOES_TAG
+from flowfabric.contract.relations import UNDOES_TAG, called_by
 from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.changed_steps import (
     CANDIDATES_MAX,
@@ -46,7 +46,7 @@ def warn(run: Attempt, error: BaseException | None) -> None:
             "may take another way than before: use asyncio.timeout, or pass max(seconds, 0.001)"
         )
     is_undoing = UNDOES_TAG in run.lease.tags  # it makes no choice by the order of its steps
-    for name, other in () if is_undoing else steps.reordered.items():
+    for name, other in () if is_undoing else steps.departures.reordered.items():
         is_expected = name in kept.after_failures or tried_name(other, kept.steps) in kept.repeated
         if not is_expected and (name not in kept.steps or is_handlers(kept.steps[name])):
             why = "the code has changed, or took much longer outside of its steps"
@@ -58,15 +58,17 @@ def warn(run: Attempt, error: BaseException | None) -> None:
             break
     if steps.sequencer.outrun and not kept.repeated:
         _warn_of_lost_race(steps, kept)
+    if moved := describe_moved_limit(steps):
+        TaskLog(run).warning(moved)
     cut_off = (steps.calls.by_key.get(name, name) for name in steps.sequencer.outrun)
     if name := next((name for name in cut_off if name in kept.repeated and name in kept.undone), None):
         TaskLog(run).warning(
             f"{name!r} was undone, and is not done again: a time limit or race around it had ended before the rerun. "
             "To repeat it, rerun from an earlier step"
         )
-    if kept.repeated.intersection(steps.new) - steps.names:
+    if kept.repeated.intersection(steps.departures.new) - steps.names:
         return  # the task may come to the rest when its undone work has ended
-    for are_waits, begun in ((False, steps.new), (True, steps.new_waits)):
+    for are_waits, begun in ((False, steps.departures.new), (True, steps.departures.new_waits)):
         if begun:
             _warn_of_new(steps, kept, begun, are_waits=are_waits)
 
@@ -74,9 +76,9 @@ def warn(run: Attempt, error: BaseException | None) -> None:
 def _warn_of_new(steps: Steps, kept: StoredJournal, begun: Sequence[str], *, are_waits: bool) -> None:
     """Warn of new names beside a stored one that the task has passed by."""
     names = dict.fromkeys(tried_name(name, steps.names) for name in begun if not name.endswith(QUESTION))
-    new = [name for name in names if name not in steps.decided and name not in kept.repeated]
+    new = [name for name in names if name not in steps.departures.decided and name not in kept.repeated]
     new = [name for name in new if name_given_up(name, 1) not in kept.steps]
-    rejected = [name for name, is_open in steps.rejected.items() if is_open and not are_waits]
+    rejected = [name for name, is_open in steps.departures.rejected.items() if is_open and not are_waits]
     if not new or not (left := left_of(steps, are_waits=are_waits) or rejected):
         return
     name, former = new[0], tried_name(left[0], kept.steps)
@@ -105,3 +107,24 @@ def _warn_of_lost_race(steps: Steps, kept: StoredJournal) -> None:
             "done. If they are the same, the task has lost its result: it has cancelled the new one, as in a race. "
             "Keep the name, or pass formerly= to a step"
         )
+
+
+def describe_moved_limit(steps: Steps) -> str:
+    """Describe a stored cancel that has gone to a new step or wait, or to none; empty if there is no such cancel."""
+    kept = steps.journal.kept
+    if kept is None or kept.repeated or kept.undone or not steps.departures.uncut:
+        return ""
+    cure = "Time limits are numbered by function: set a new one in a function of its own, or use ctx.first"
+    for name in steps.sequencer.outrun:
+        if not is_stored(steps, kept, name) and name_given_up(name, 1) not in kept.steps:
+            return (
+                f"{called_by(name) or name!r} is cancelled before it begins, by a time limit or race that cut off "
+                f"{next(iter(steps.departures.uncut))!r} at an earlier start. {cure}"
+            )
+    for name in (name for name, goes_on in steps.departures.uncut.items() if goes_on):
+        # A replay may cancel a branch before it comes to the step, and meet that entry when it begins the step again.
+        if not (
+            is_stored(steps, kept, name) or name in kept.waitpoints or name_given_up(name, 2) in kept.steps
+        ):
+            return f"a time limit or race that cut off {name!r} before does not now: it begins again. {cure}"
+    return ""

@@ -49,7 +49,7 @@ async def known_call(steps: Steps, name: str, formerly: Sequence[str], merged: S
         known = (each for each in names if each in called or is_stored(steps, kept, each))
         former = next((each for each in known if each not in inherited and each not in steps.names), name)
         if former != name:
-            steps.renamed[name] = former
+            steps.departures.renamed[name] = former
             found = await known_name(steps, name)
     if found != name:
         inherited.add(found)

@@ -20,7 +20,7 @@ from flowfabric.contract.relations import UNDOES_TAG, called_by, end_key
 from flowfabric.contract.step import StepInfo, key_name, name_came, name_inside, short_name
 from flowfabric.parameters import signature_of
 from flowfabric.worker.attempt import handled_error
-from flowfabric.worker.call_names import with_number
+from flowfabric.worker.call_names import Use, with_number
 from flowfabric.worker.in_step import SCOPE
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.step_names import name_for_step
@@ -114,13 +114,13 @@ def known_step_here(steps: Steps, name: str, formerly: Sequence[str]) -> str:
 def _name_in(steps: Steps, kept: StoredJournal, name: str, formerly: Sequence[str]) -> str:
     if not isinstance(name, str):  # pyright: ignore[reportUnnecessaryIsInstance] -- `begin` refuses it
         return name
-    if name in steps.renamed:
-        return steps.renamed[name]
+    if name in steps.departures.renamed:
+        return steps.departures.renamed[name]
     chosen = kept.steps.get(name_beside(name, FORMER))
     if chosen is not None:
         formerly = (msgspec.json.decode(chosen.payload.data, type=str),)
     if not kept.repeated.isdisjoint(formerly):
-        steps.decided.add(name)
+        steps.departures.decided.add(name)
     if not formerly or is_stored(steps, kept, name):
         return name
     undone = kept.undone.get(name)
@@ -131,9 +131,9 @@ def _name_in(steps: Steps, kept: StoredJournal, name: str, formerly: Sequence[st
         is_begun = is_begun or (_was_cancelled(kept, former) and not _was_cancelled(kept, name))
         is_begun = is_begun or (undone is None and _has_only_key_of(kept, former, name))
         if is_begun and not is_undone and former not in steps.names:
-            steps.renamed[name] = former
+            steps.departures.renamed[name] = former
             if chosen is not None:  # its other tries are not requested
-                steps.decided.add(tried_name(former, kept.steps))
+                steps.departures.decided.add(tried_name(former, kept.steps))
             return former
     return name
 
@@ -171,6 +171,7 @@ def watch_number(steps: Steps, plain: str, name: str) -> None:
     detours = steps.failures.detours
     if SCOPE.get() is not None:
         return
+    steps.failed_branches.note_number(Use(plain, name, detours.is_first(name)))
     detours.use(plain, name, failures=None if steps.run.is_past else steps.failures.find_influence())
     stored = steps.journal.kept.steps.get(name) if steps.journal.kept is not None else None
     is_earlier = stored is not None and stored.attempt_index < steps.run.lease.attempt_index
@@ -217,7 +218,9 @@ def left_of(steps: Steps, *, are_waits: bool = False) -> list[str]:
         for name in steps.sequencer.passed_by
         if (name in kept.waitpoints) is are_waits and is_skipped(steps, kept, name)
     }
-    calls = () if are_waits else (each for each in find_open_calls(steps) if each not in steps.decided)
+    calls = (
+        () if are_waits else (each for each in find_open_calls(steps) if each not in steps.departures.decided)
+    )
     return [*sorted(found.values(), key=lambda name: kept.steps[name].number), *calls]
 
 
@@ -231,7 +234,7 @@ def find_open_calls(steps: Steps) -> list[str]:
 def is_skipped(steps: Steps, kept: StoredJournal, name: str) -> bool:
     """Say whether this start has not requested a stored step or wait that unchanged code requests."""
     step, base = kept.steps.get(name), tried_name(name, kept.steps)
-    if step is None or not is_handlers(step) or steps.was_requested(base) or base in steps.decided:
+    if step is None or not is_handlers(step) or steps.was_requested(base) or base in steps.departures.decided:
         return False
     is_optional = name in kept.begun_after_failures or name_inside(name) in kept.steps
     return not (is_optional or may_be_passed_by(step, kept.steps))

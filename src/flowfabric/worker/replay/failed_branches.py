@@ -2,7 +2,7 @@
 
 So they are noted as a detour, which holds from the next attempt on. Only the start that makes a call notes it: if the
 failure comes at a later start alone, the numbers of that start are the wrong ones. So the last stored calls of such a
-start are compared with their arguments.
+start are compared with their arguments. Names of `ctx.unique_name` have no arguments, and are noted for a warning.
 """
 
 from __future__ import annotations
@@ -37,6 +37,8 @@ class FailedBranches:
         self._branches: Final[list[Task]] = []
         self._calls: Final[list[tuple[Use, int]]] = []
         """Each with the number of branches that had failed before."""
+        self._numbers: Final[list[tuple[Use, int]]] = []
+        """The same for the names of `ctx.unique_name`."""
         self._last_stored: Final[dict[str, tuple[str, Sequence[FlowMember], int]]] = {}
         """By plain name: the name of a stored call, its members at this start, and the same number."""
 
@@ -46,9 +48,27 @@ class FailedBranches:
 
     def note_call(self, name: str, plain: str, members: Members, describe: Callable[[], Use]) -> None:
         """Note a numbered call, after the callbacks of the branches that have ended by now."""
+        self._after_ended_branches(self._note, name, plain, members, describe)
+
+    def note_number(self, use: Use) -> None:
+        """Do the same for a name of `ctx.unique_name`."""
+        with suppress(RuntimeError):  # a thread is no branch
+            if asyncio.get_running_loop() is self._steps.run.loop:
+                self._after_ended_branches(self._note_number, use)
+
+    def _after_ended_branches(self, note: Callable[..., None], *args: object) -> None:
         is_left_over = self._steps.sequencer.is_ending  # it begins nothing, and may have another one's number
         if (self._branches or self._steps.run.open_branches) and not is_left_over:
-            self._steps.run.loop.call_soon(self._note, name, plain, members, describe)
+            self._steps.run.loop.call_soon(note, *args)
+
+    def _note_number(self, use: Use) -> None:
+        if self._branches:
+            self._numbers.append((use, len(self._branches)))
+
+    def _is_new(self, name: str) -> bool:
+        kept = self._steps.journal.kept
+        is_known = kept is not None and (name in kept.steps or name in kept.waitpoints)
+        return self._steps.was_requested(name) and not is_known
 
     def _note(self, name: str, plain: str, members: Members, describe: Callable[[], Use]) -> None:
         with suppress(Exception):  # of its arguments: the call raises it, too
@@ -76,10 +96,11 @@ class FailedBranches:
         """Store the notes at the end of a start, if another one may follow; `error` is the handler's."""
         steps = self._steps
         goes_on = error is not None or steps.run.pause is not None or steps.run.why_cancelled == DRAINING
-        if not self._calls or not goes_on or steps.anew is not None:
+        if not (self._calls or self._numbers) or not goes_on or steps.anew is not None:
             return
         first = self._count_before_failure()
         uses = [use for use, failed in self._calls if failed > first]
+        uses += [use for use, failed in self._numbers if failed > first and self._is_new(use.number)]
         if notes := steps.failures.detours.encode(f"{BESIDE_FAILURE}{steps.run.lease.lease_epoch}", uses):
             with suppress(PermanentError):  # the journal is full
                 await steps.journal.store(notes)
