@@ -37,7 +37,8 @@ def watching(name: str, command: Any) -> Iterator[None]:
     try:
         yield
     except FlowFabricError as error:
-        is_denied = run in written and error.code in UNCHANGED
+        # A description of a run in a limit's line may do the line's due work.
+        is_denied = name != "execution.describe" and run in written and error.code in UNCHANGED
         if is_denied and not (
             _has_only_settled(name, command, written[run]) or _may_set_aside(name, command)
         ):

@@ -123,6 +123,9 @@ class Primitives(Cooperating):
                 return values.append(await self.do(own_step(each, "busy")))
             try:
                 values.append(await self.do(each))
+            except Exception:
+                self.note("holds")  # the next branch gets the lock before its cancel
+                raise
             finally:
                 lock.release()
 

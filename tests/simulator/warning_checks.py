@@ -52,7 +52,7 @@ def check_warnings(outcome: Outcome, history: History) -> None:
         )
         if "got its number after" in found[1]:
             is_racy = may_detour or outcome.has_forgotten_timers(found[2])
-        if "a time limit or race that cut off" in found[1]:
+        if "Time limits are numbered by function" in found[1]:
             is_racy = history.counts[found[2], "note fails"]
         if not (is_idle or is_limited or is_left or is_racy) and not _is_left_by_gather(
             history, found[2], found[1]

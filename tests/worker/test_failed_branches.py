@@ -327,3 +327,53 @@ async def test_a_branch_that_has_failed_outside_of_steps_swaps_no_numbers_in_sil
 ) -> None:
     found, lines = await finish(ff, fans_out, "step", joins, failures, rounds)
     assert any("got its number after" in line for line in lines) == (found != [*"012"])
+
+
+@app.task(retries=1)
+async def fails_twice(ctx: Context, trouble: str, other: str) -> float:
+    """A task group fails, and cancels a long step. The attempt ends of another failure, or beside a pause."""
+    began = asyncio.get_running_loop().time()
+
+    async def late() -> None:
+        await ctx.step("little", asyncio.sleep, 60)
+        await work(ctx, trouble)
+
+    async def delay() -> None:
+        await ctx.step("as little", asyncio.sleep, 60)
+        if not ctx.retry_count:
+            await ctx.delay(1)
+
+    async def group() -> None:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(ctx.step("long", asyncio.sleep, 100))
+            tasks.create_task(late())
+            if other == "pause":
+                tasks.create_task(delay())
+
+    async def later() -> None:
+        await ctx.step("more", asyncio.sleep, 70)
+        await work(ctx, other, "other work")
+
+    if other == "pause":
+        await group()
+    else:
+        for found in await asyncio.gather(later(), asyncio.create_task(group()), return_exceptions=True):
+            if found is not None:
+                raise found
+    return asyncio.get_running_loop().time() - began
+
+
+@pytest.mark.parametrize(
+    ("trouble", "other"),
+    [
+        ("step", "step"),
+        ("tries", "step"),
+        ("call", "step"),
+        ("step", "outside"),
+        ("step", "pause"),
+        ("outside", "pause"),
+        ("outside", "outside"),
+    ],
+)
+async def test_a_retry_does_not_wait_for_the_cancels_of_another_forgotten_failure(ff, trouble, other) -> None:
+    assert await finish(ff, fails_twice, trouble, other) == (pytest.approx(100, abs=3), [])

@@ -15,7 +15,7 @@ from tests.worker.test_detours import app, finish, sent, work
 
 LIMITS = ["timeout", "wait_for", "scope", "wait"]
 KINDS = ["step", "call"]
-MOVED = "a time limit or race that cut off"
+MOVED = "Time limits are numbered by function"
 
 
 @pytest.fixture

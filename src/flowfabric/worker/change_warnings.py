@@ -15,6 +15,7 @@ from flowfabric.worker.changed_steps import (
     left_of,
 )
 from flowfabric.worker.journal import StoredJournal
+from flowfabric.worker.replay.timers import Timer, timers_in
 from flowfabric.worker.step_records import (
     name_given_up,
     tried_name,
@@ -110,21 +111,23 @@ def _warn_of_lost_race(steps: Steps, kept: StoredJournal) -> None:
 
 
 def describe_moved_limit(steps: Steps) -> str:
-    """Describe a stored cancel that has gone to a new step or wait, or to none; empty if there is no such cancel."""
-    kept = steps.journal.kept
-    if kept is None or kept.repeated or kept.undone or not steps.departures.uncut:
+    """Describe a stored expiry that has gone to a new step or wait, or to none; empty if there is no such expiry."""
+    kept, uncut = steps.journal.kept, steps.departures.uncut
+    if kept is None or kept.repeated or kept.undone or not uncut:
         return ""
+    stored = {timer_id for entry in kept.timers for timer_id in timers_in(entry)}
+    timers = (each for each, _ in steps.sequencer.causes if isinstance(each, Timer))
+    fired = [timer for timer in timers if timer.has_fired and timer.id in stored]
     cure = "Time limits are numbered by function: set a new one in a function of its own, or use ctx.first"
-    for name in steps.sequencer.outrun:
+    for name in steps.sequencer.outrun if not all(timer.site.is_sleep for timer in fired) else ():
         if not is_stored(steps, kept, name) and name_given_up(name, 1) not in kept.steps:
             return (
-                f"{called_by(name) or name!r} is cancelled before it begins, by a time limit or race that cut off "
-                f"{next(iter(steps.departures.uncut))!r} at an earlier start. {cure}"
+                f"{called_by(name) or name!r} is cancelled before it begins, by the time limit that cut off "
+                f"{next(iter(uncut))!r} at an earlier start. {cure}"
             )
-    for name in (name for name, goes_on in steps.departures.uncut.items() if goes_on):
+    for name in (name for name, goes_on in uncut.items() if goes_on and len(fired) < len(stored)):
         # A replay may cancel a branch before it comes to the step, and meet that entry when it begins the step again.
-        if not (
-            is_stored(steps, kept, name) or name in kept.waitpoints or name_given_up(name, 2) in kept.steps
-        ):
-            return f"a time limit or race that cut off {name!r} before does not now: it begins again. {cure}"
+        is_begun = is_stored(steps, kept, name) or name in kept.waitpoints
+        if not is_begun and name_given_up(name, 2) not in kept.steps:
+            return f"{name!r} begins again without the time limit that cut it off at an earlier start. {cure}"
     return ""

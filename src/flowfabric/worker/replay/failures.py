@@ -68,6 +68,8 @@ class Failures:
         self._open: list[_OpenFailure] = []
         self._replayed: dict[str, int] = {}
         """By the names of stored failures that the handler got again: the number of causes before."""
+        self._cancels: dict[str, influence.Names] = {}
+        """By the names of the entries of cancels: the failures that can have caused each."""
         self._cleanups: list[str] = []
         self._going_on: asyncio.Task[Any] | None = None
         """The task that got a result in this round of the event loop."""
@@ -139,6 +141,8 @@ class Failures:
     ) -> None:
         """Store a failure or a cancel if the handler goes on."""
         self.detours.fork(name)
+        if isinstance(error, asyncio.CancelledError) and self._influence.latest:
+            self._cancels[name] = self._influence.latest
         self._unsaved.append(_UnsavedFailure(error, name, describe, needs_turn))
 
     async def keep(self, *, is_stored: bool = False) -> None:
@@ -155,7 +159,10 @@ class Failures:
             await sequencer.store(None)
         # The cleanup of a cancelled branch makes no cancel final: its task group may be failing.
         entries = sequencer.open_entries
-        if not cancels_of(asyncio.current_task()) or any(each.startswith(EXPIRED) for each in entries):
+        is_cleanup = cancels_of(asyncio.current_task()) and not any(
+            each.startswith(EXPIRED) for each in entries
+        )
+        if not is_cleanup and not sequencer.is_ending:
             entries.clear()
 
     async def keep_instantly(self) -> None:
@@ -189,6 +196,7 @@ class Failures:
         recovered = self._journal.recovered.intersection(self.together)
         groups = (self.together.get(name, (name,)) for name in names)
         again = {part for group in groups if group[0] not in recovered for part in group}
+        again |= {name for name, causes in self._cancels.items() if not again.isdisjoint(causes)}
         for find_more in self.followers:
             again.update(find_more(again))
         # The handler sees only the last try of a step, and the cancels of its tries.

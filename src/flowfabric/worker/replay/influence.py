@@ -27,22 +27,23 @@ class Influence:
     """That of the latest event of one start of a handler."""
 
     def __init__(self) -> None:
-        self._names: Names = ()
+        self.latest: Names = ()
+        """The failures that the tasks of its turn are under."""
         self._task_ids: set[int] = set()
         """Of the tasks that have got an event of their own in that turn."""
 
     def pass_on(self, task: object, names: Names, *, shares_turn: bool = False) -> None:
         """Note that an event reaches a task that is under an influence."""
         if not shares_turn:
-            self._names = ()
+            self.latest = ()
             self._task_ids.clear()
-        self._names = _join(self._names, names)
+        self.latest = _join(self.latest, names)
         self._task_ids.add(id(task))
 
     def take(self) -> Names:
         """Note that the current task goes on after the latest event, and return its influence."""
-        if self._names and id(asyncio.current_task()) not in self._task_ids:
-            OWN.set(_join(OWN.get(), self._names))
+        if self.latest and id(asyncio.current_task()) not in self._task_ids:
+            OWN.set(_join(OWN.get(), self.latest))
         return OWN.get()
 
 
