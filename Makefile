@@ -38,7 +38,7 @@ NEWEST_PYTHON ?= python3.15
 NEWEST_TESTS := tests/client/test_greenlets.py tests/langgraph/test_random_graphs.py \
 	tests/web/test_django.py::test_the_page_works $(patsubst %,tests/worker/test_%.py,\
 	anyio asyncio_internals cancelled_worker failures first first_checked newer_pythons outside_steps passed_limits paused_branches \
-	random_branches random_handlers returned signature)
+	random_branches random_handlers random_timing returned signature)
 IMAGE_EXTRAS := buckets otel postgres sentry sso valkey
 LOCK_FLAGS := --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url \
 	--no-emit-find-links --no-header --no-annotate $(UPGRADE)
