@@ -38,6 +38,23 @@ def test_a_time_limit_decides_as_before() -> None:
     assert uvloop.run(main()) == "late"
 
 
+@app.task
+async def calls_beside_a_step(ctx: Context) -> str:
+    busy = asyncio.ensure_future(ctx.step("busy", asyncio.Event().wait))
+    async with asyncio.timeout(20):
+        found = await ctx.call(choose)
+    busy.cancel()
+    return found
+
+
+def test_a_call_ends_beside_a_step() -> None:
+    async def main() -> str:
+        async with opened() as (_, backend), Worker(backend, app):
+            return await (await Client(backend).submit(calls_beside_a_step)).result(timeout=30)
+
+    assert uvloop.run(main()) == "late"
+
+
 def test_a_worker_leaves_no_signal_ignored() -> None:
     """uvloop does not reveal the program's own handler, so the signal gets its default action back."""
 
