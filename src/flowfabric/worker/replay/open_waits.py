@@ -135,8 +135,7 @@ class OpenWaits:
     @property
     def is_working(self) -> bool:
         """Whether a wait is open or being considered."""
-        is_considering = self._considering is not None and not self._considering.done()
-        return bool(self._open) or is_considering or self._watch.is_reading
+        return bool(self._open) or (self._considering is not None and not self._considering.done())
 
     def close(self) -> None:
         """Wait no more: the handler has ended."""

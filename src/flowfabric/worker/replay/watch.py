@@ -77,11 +77,6 @@ class Watch:
         self._due_s: float = math.inf
         self._reading: asyncio.Task[None] | None = None
 
-    @property
-    def is_reading(self) -> bool:
-        """Whether a read is under way."""
-        return self._reading is not None and not self._reading.done()
-
     def add(self, wait: OpenWait) -> None:
         """Watch a wait that has just opened."""
         self._plan(min(POLL_MIN_S if wait.key is not None else math.inf, self._find_left_s(wait)))
@@ -91,7 +86,7 @@ class Watch:
         for work in (self._timer, self._reading):
             if work is not None:
                 work.cancel()
-        self._timer, self._due_s = None, math.inf
+        self._timer, self._reading, self._due_s = None, None, math.inf
 
     def _find_left_s(self, wait: OpenWait) -> float:
         return math.inf if wait.expires_at_ms is None else (wait.expires_at_ms - self._steps.now_ms()) / 1_000
@@ -111,7 +106,7 @@ class Watch:
         waiters = [each for each in self._waiters if not each.how.done()]
         ends = [self._find_left_s(each.wait) for each in waiters]
         if began := [each.since_s for each in waiters if each.wait.key is not None]:
-            if not self.is_reading:
+            if self._reading is None or self._reading.done():
                 self._reading = start_aside(self._loop, self._read())
             before = (left_s - BEFORE_LIMIT_S for left_s in (*ends, *self._find_limits()))
             ends += [after_s for after_s in before if after_s > TICK_S]
