@@ -120,3 +120,51 @@ async def test_a_cancelled_block_gives_its_reservation_back(ff, monkeypatch) -> 
     monkeypatch.setattr(ff.backend.budget, "reserve", reserve_remotely)
     await Client(ff.backend).budgets.set("tokens", {"tokens": 15}, on_hard_limit="fail")
     assert await (await ff.submit(reserves_twice)).result() == "fallback"
+
+
+@app.task
+async def cancels_an_overrun(ctx: Context, how: str, rounds: int, more_rounds: int) -> None:
+    """A step is past its own limit while another event comes. The scope is cancelled about when its cleanup ends."""
+    ends: list[str] = []
+
+    async def takes(seconds: float, rounds: int) -> None:
+        await asyncio.sleep(seconds)
+        for _ in range(rounds):
+            await asyncio.sleep(0)
+
+    async def overrun() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await takes(1, rounds)
+
+    async def race() -> None:
+        async with anyio.create_task_group() as group:
+            group.start_soon(ctx.using(timeout=1, retries=1).step, "overrun", overrun)
+            await ctx.step("winner", takes, 2, 0)
+            group.cancel_scope.cancel()
+        ends.append("race")
+
+    async def plain_race() -> None:
+        branch = asyncio.ensure_future(ctx.using(timeout=1, retries=1).step("overrun", overrun))
+        await ctx.step("winner", takes, 2, 0)
+        branch.cancel()
+        await asyncio.wait([branch])
+        ends.append("race")
+
+    async def other() -> None:
+        await ctx.step("meanwhile", takes, 1.5, 0)
+        await ctx.step("other", takes, 0.5, more_rounds)
+        ends.append("other")
+
+    await asyncio.gather(race() if how == "scope" else plain_race(), other())
+    begun.append(" ".join(ends))
+    await ctx.sleep("again", 1)
+
+
+@pytest.mark.parametrize("how", ["scope", "cancel"])
+@pytest.mark.parametrize("rounds", [0, 2, 6])
+@pytest.mark.parametrize("more_rounds", [0, 2, 4, 8])
+def test_the_own_limit_of_a_step_changes_no_order(ff, how, rounds, more_rounds) -> None:
+    ff.submit(cancels_an_overrun, how, rounds, more_rounds).result()
+    assert len(begun) == 2 and begun[0] == begun[1]

@@ -65,7 +65,8 @@ class Cleanups:
         A scope of AnyIO would then cancel the storing, and the branch would go on ahead of its turn.
         """
         steps, kept = self._steps, self._steps.journal.kept
-        is_caught = cancels_of(asyncio.current_task()) > cancels
+        # `look` takes the cancel of a time limit inside of the function for the handler's, and so do later starts.
+        is_caught = cancels_of(asyncio.current_task()) > cancels or (self._slow and self.is_slow(name))
         if not is_caught and (steps.sequencer.is_single or not is_in_cancelled_scope()):
             return _AS_USUAL
         if kept is not None and not (
