@@ -24,10 +24,9 @@ timers, with `cancel_scopes` for AnyIO.
 the timers and cancels while a pause waits for running steps.
 `open_waits` suspends a handler that runs no step, and `outside_steps` warns of other work that this cuts off. `watch`
 ends the waits of one that does. `first` is `ctx.first`.
-`frames` keeps a stream from repeating itself. `by_input` names the steps of frameworks that begin them
-in any order. `detours` keeps the numbered names after a forgotten failure from going to other work;
-`influence` leaves out the branches that it has not reached, and `failed_branches` adds the calls beside a branch that
-has failed outside of steps.
+`frames` keeps a stream from repeating itself. `by_input` names the steps of frameworks that begin them in any order.
+`detours` keeps the numbered names after a forgotten failure from going to other work; `influence` leaves out the
+branches that it has not reached, and `failed_branches` adds the calls beside a branch that has failed outside of steps.
 
 One private attribute of asyncio is read, in `failures.is_retrieved`. `timers.site_of` reads frames, because released
 journals name timers after the function that set them, and `timers.timer_behind` the locals of the frame that raised a
