@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import zlib
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -43,14 +44,27 @@ def note(book: Book, budget: str, entry: Entry) -> None:
 def entry_of(holder: Holder, share: Share, now_ms: int) -> Entry:
     """Return the entry for the usage of a lease in one period."""
     run = holder.execution_id, holder.kind, holder.creator
-    return Entry(now_ms, share.period_began_ms, *run, share.used, attempt_index=holder.attempt_index)
+    marks = tuple([_mark(holder.lease_epoch, each) for each in holder.reported])
+    return Entry(now_ms, share.period_began_ms, *run, share.used, "", holder.attempt_index, marks)
 
 
-def entries(book: Book, budget: str) -> list[Entry]:
-    """Read the ledger of a budget, latest first."""
+def _mark(lease_epoch: int | None, report_id: str) -> int:
+    return zlib.crc32(f"{lease_epoch}/{report_id}".encode())
+
+
+def has_counted(book: Book, budget: str, execution_id: str, lease_epoch: int | None, report_id: str) -> bool:
+    """Say whether a lease that has given its shares back had made a report."""
+    mark = _mark(lease_epoch, report_id)
+    latest = entries(book, budget, limits.LATE_REPORT_ENTRIES)
+    return any(entry.execution_id == execution_id and mark in entry.marks for entry in latest)
+
+
+def entries(
+    book: Book, budget: str, most: int = limits.LEDGER_PAGE * limits.LEDGER_PAGES_KEPT
+) -> list[Entry]:
+    """Read the pages with the `most` latest entries of a budget's ledger, latest first."""
     last = book.standing(budget).entries
-    kept = limits.LEDGER_PAGE * limits.LEDGER_PAGES_KEPT
-    firsts = range(max(0, last - kept) // limits.LEDGER_PAGE * limits.LEDGER_PAGE, last, limits.LEDGER_PAGE)
+    firsts = range(max(0, last - most) // limits.LEDGER_PAGE * limits.LEDGER_PAGE, last, limits.LEDGER_PAGE)
     book.need(page_key(budget, first) for first in firsts)
     found: list[Entry] = []
     for first in firsts:

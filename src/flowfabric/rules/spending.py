@@ -29,7 +29,7 @@ from flowfabric.contract.limit import (
 )
 from flowfabric.contract.payloads import Payload
 from flowfabric.rules import ledger, limit as rules
-from flowfabric.rules.admission import for_value
+from flowfabric.rules.admission import for_value, is_admitted
 from flowfabric.rules.limit_book import Book
 
 
@@ -205,22 +205,31 @@ def spend_late(
     book: Book, command: BudgetSpend, run: ExecutionSnapshot, needs: Iterable[Need], payload: Payload
 ) -> UsageApplied:
     """Count the usage of a task that may have lost its shares. The ledgers remember the report instead."""
-    holder = book.holder(command.execution_id)
-    # A proxy may have repeated it in time. It then gets an empty entry, for copies that outlast the holder.
-    is_repeated = holder is not None and command.report_id in holder.reported
-    usage: Amounts = {} if is_repeated else command.usage
-    passed: tuple[str, ...] = ()
+    holder, report_id = book.holder(command.execution_id), command.report_id
+    epoch = command.fence.lease_epoch if command.fence else None
+    holder = holder if is_admitted(holder, epoch) else None
+    is_repeated, passed = False, tuple[str, ...]()
     for need in needs:
         limit = book.limit(need.limit)
         if limit is None or limit.concept != "budget" or not rules.of_budget(limit, command.usage):
             continue
-        remembered = command.report_id and ledger.report_key(need.limit, run.execution_id + command.report_id)
-        if remembered and ledger.is_reported(book, remembered):
+        remembered = report_id and ledger.report_key(need.limit, run.execution_id + report_id)
+        # A proxy may have delivered a copy in time.
+        if remembered and (
+            ledger.is_reported(book, remembered)
+            or (
+                report_id in holder.reported
+                if holder is not None
+                else ledger.has_counted(book, need.limit, run.execution_id, epoch, report_id)
+            )
+        ):
             is_repeated = True
             continue
         value = value_of(payload, limit.per)[: limits.NAME_LENGTH_MAX] if limit.per else ""
-        entry = Entry(book.now_ms, 0, run.execution_id, run.kind, run.creator, usage, remembered)
+        entry = Entry(book.now_ms, 0, run.execution_id, run.kind, run.creator, command.usage, remembered)
         passed += _count(book, for_value(need, limit, payload).standing, limit, value, entry)
+    if holder is not None and report_id not in holder.reported:  # such a copy may still come
+        book.hold(command.execution_id, _remembering(holder, report_id))
     return UsageApplied(repeated=is_repeated, passed=passed)
 
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import uuid
+from contextlib import suppress
 from functools import partial
+from itertools import permutations
 
 import pytest
 from msgspec.structs import replace
@@ -11,7 +13,13 @@ from msgspec.structs import replace
 from flowfabric.backends.composed.limits import operations
 from flowfabric.contract import limits
 from flowfabric.contract.budget import HardBreach, UsageApplied
-from flowfabric.contract.errors import ExecutionNotActive, InvalidInput, LeaseExpired, StaleLease
+from flowfabric.contract.errors import (
+    ExecutionNotActive,
+    InvalidInput,
+    LeaseExpired,
+    LeaseRevoked,
+    StaleLease,
+)
 from flowfabric.contract.payloads import Payload
 from tests.conformance.budget.test_create import spending
 from tests.conformance.world import TTL_MS, World
@@ -173,17 +181,41 @@ async def test_the_next_lease_begins_during_the_call(
 
 
 @pytest.mark.every_store
-async def test_a_late_report_whose_copy_has_come_in_time(world: World) -> None:
+@pytest.mark.parametrize("order", [*permutations(["in time", "late", "end"])], ids="-".join)
+@pytest.mark.parametrize("end", ["cancel", "release", "takeover"])
+async def test_copies_of_a_report_count_once(world: World, order: tuple[str, ...], end: str) -> None:
     await world.budget.create(budget_id="b", hard={"tokens": 100})
     lease = await world.leased(policy=spending(10))
     report = partial(world.budget.spend, lease, usage={"tokens": 6}, report_id="once")
-    await report()
-    await world.execution.cancel(execution_id=lease.execution_id)
-    for _ in range(2):
-        assert await report(is_late=True) == UsageApplied(repeated=True)
-        await world.advance(2 * TTL_MS)
+    counted = []
+    for event in order:
+        if event != "end":
+            with suppress(ExecutionNotActive, LeaseExpired, LeaseRevoked, StaleLease):
+                counted.append(not (await report(is_late=event == "late")).repeated)
+        elif end == "cancel":
+            await world.execution.cancel(execution_id=lease.execution_id)
+        elif end == "release":
+            await world.lease.release(lease)
+            await world.budget.describe(budget_id="b")
+        else:
+            await world.advance(TTL_MS)
+            await world.claim_one()
+    await world.advance(2 * TTL_MS)
+    assert await report(is_late=True) == UsageApplied(repeated=True)
+    assert counted.count(True) == 1
     (spent,) = (await world.budget.list_usage(budget_id="b", by="execution")).spent
     assert (await world.budget.describe(budget_id="b")).used == spent.used == {"tokens": 6}
+
+
+async def test_a_late_report_with_the_id_of_an_earlier_lease_counts(world: World) -> None:
+    await world.budget.create(budget_id="b", hard={"tokens": 100})
+    lease = await world.leased(policy=spending(10))
+    await world.budget.spend(lease, usage={"tokens": 6}, report_id="1")
+    await world.lease.release(lease)
+    lease = await world.claim_one()
+    await world.lease.release(lease)
+    assert await world.budget.spend(lease, usage={"tokens": 1}, report_id="1", is_late=True) == UsageApplied()
+    assert (await world.budget.describe(budget_id="b")).used == {"tokens": 7}
 
 
 @pytest.mark.every_store
