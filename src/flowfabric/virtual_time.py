@@ -12,8 +12,11 @@ import selectors
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import suppress
 from typing import Any, Final, TypeVar
+
+from flowfabric.blocks import block
 
 Value = TypeVar("Value")
 
@@ -22,7 +25,7 @@ RESOLUTION_S: Final = 1e-5
 SILENCE_S: Final = 0.05
 """So long by the real clock a handler's open socket may be silent before time goes on."""
 OUTSIDE_S: Final = 10.0
-"""So long by the real clock a child process or a call of aiosqlite counts as work. Either may never end."""
+"""So long by the real clock a child process, a call of aiosqlite or an abandoned step counts as work. Each may never end."""
 LOOK_EVERY_S: Final = 0.2
 """So often, by the real clock, a loop that waits for threads lets signal handlers run."""
 POLLING_ROUNDS: Final = 50_000
@@ -125,6 +128,17 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         else:
             self._storing += 1
             future.add_done_callback(self._end_storing)
+
+    @block
+    def wait_for_thread(self, is_over: Callable[[], bool]) -> Generator[None]:
+        """Count the calling thread as work, also if its future is cancelled. `is_over` ends that early."""
+        self._outside[is_over] = time.monotonic()
+        try:
+            yield
+        finally:
+            del self._outside[is_over]
+            with suppress(RuntimeError):  # the loop is closed
+                self.call_soon_threadsafe(lambda: None)
 
     def leave_threads(self) -> None:
         """Wait no longer for functions in threads."""

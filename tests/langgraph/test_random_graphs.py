@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import operator
 import os
 import random
@@ -16,7 +15,6 @@ from langgraph.types import RetryPolicy, Send
 
 from flowfabric import App, Client, Context, SyncContext, current_context
 from flowfabric.langgraph import once
-from flowfabric.virtual_time import VirtualLoop
 from flowfabric.worker.replay import by_input
 
 SEEDS = int(os.environ.get("FLOWFABRIC_GRAPH_SEEDS", "8"))
@@ -104,9 +102,6 @@ def in_threads(ctx: SyncContext, seed: int) -> list[str]:
 async def test_a_graph_ends_alike(ff, task, seed, monkeypatch) -> None:
     for name in ("PATIENCE_ALONE_S", "PATIENCE_MAX_S"):  # threads take real time, also on a busy machine
         monkeypatch.setattr(by_input, name, 60)
-    # The clock waits for no thread whose future is cancelled. It would skip the time in which such a step may finish.
-    in_thread = VirtualLoop.run_in_executor
-    monkeypatch.setattr(VirtualLoop, "run_in_executor", lambda *args: asyncio.shield(in_thread(*args)))
     paid.clear()
     failed.clear()
     expected = (await graph_of(random.Random(seed), 0).ainvoke({"copy": "", "found": []}))["found"]

@@ -15,7 +15,7 @@ import pytest
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from flowfabric import App, virtual_time
+from flowfabric import App, Context, current_context, virtual_time
 
 app = App("outside")
 WORK_S = 2 * virtual_time.SILENCE_S
@@ -115,3 +115,28 @@ async def stops_twice() -> None:
 def test_a_call_that_no_thread_answers_does_not_hold_the_clock(ff, monkeypatch) -> None:
     monkeypatch.setattr(virtual_time, "OUTSIDE_S", 0.5)
     assert ff.submit(stops_twice).result() is None
+
+
+async def test_a_step_finishes_in_a_thread_whose_future_is_cancelled(ff) -> None:
+    """LangGraph cancels the futures of its plain nodes when one of them fails."""
+    paid, began = [], threading.Event()
+
+    def pay() -> None:
+        began.set()
+        work()
+        paid.append(ff.now())
+
+    @app.task(retries=1)
+    async def abandons(ctx: Context) -> None:
+        thread = asyncio.ensure_future(asyncio.to_thread(lambda: current_context().step("pay", pay)))
+        if ctx.attempt:
+            await thread
+            return
+        await asyncio.to_thread(began.wait)
+        thread.cancel()
+        raise ConnectionError
+
+    start = ff.now()
+    await (await ff.submit(abandons)).result()
+    (at,) = paid
+    assert at - start < 60
