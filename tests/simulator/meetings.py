@@ -262,14 +262,14 @@ def _cancel_while_sending(after_ms: int) -> list[Item]:
 
 
 def _meetings_with_operators(events: list[Event]) -> list[Event]:
-    """Return runs that an operator meets after an outer step, in a sleep, and after the undoing of a keyed step."""
+    """Return runs that an operator meets after an outer step, in a wait, and after the undoing of a keyed step."""
     step = {"do": "step", "name": "step", "seconds": 0}
     slow = step | {"name": "slow", "seconds": 8}
-    nap = {"do": "sleep", "name": "nap", "seconds": 6}
+    wait = {"do": "wait", "name": "wait"}
     meetings = {
         "nested": ({"do": "nested", "name": "nested", "items": [step]}, {4: "save_history"}),
         "as_completed": (
-            {"do": "as_completed", "name": "all", "items": [nap, slow | {"name": "step"}]},
+            {"do": "as_completed", "name": "all", "items": [wait, slow | {"name": "step"}]},
             {4: "cancel"},
         ),
         "keyed": (step | {"keyed": 1, "undo": "before"}, {4: "cancel", 20: "rerun"}),
