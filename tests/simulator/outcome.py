@@ -17,6 +17,7 @@ from flowfabric.contract.errors import ExecutionNotFound
 from flowfabric.contract.execution import ExecutionList, ExecutionReadResult
 from flowfabric.contract.lease import LeaseHistory, LeasesClaimed, LeaseTaken
 from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG
+from flowfabric.contract.signal import SignalList
 from flowfabric.contract.states import TERMINAL_STATES
 from flowfabric.contract.stream import ATTEMPT_STARTED, StreamReadSummary, Summary
 from flowfabric.payloads.settings import with_codec
@@ -89,6 +90,8 @@ class Outcome:
         self.read_at = Loop.current.time()
         self.runs: dict[str, Run] = {}
         """Without those that retention has removed."""
+        self.signals: dict[str, Any] = {}
+        """Of the runs that have waited for long beside a step."""
         self.budgets: list[tuple[str, Any]] = []
         self.reported = 0
         """Usage from outside of tasks."""
@@ -293,7 +296,7 @@ async def read_outcome(cluster: Any, history: History) -> Outcome:
         {note.run for note in history.notes[event]} for event in ("streamed", "logged", "writing")
     )
     streamed |= {note.run for note in history.notes["shows"]}
-    with_frames = streamed | written
+    with_frames, waited = streamed | written, {note.run for note in history.notes["has_waited"]}
     for info in await list_runs(backend):
         run = {"execution_id": info.execution_id}
         has_ended = info.public_state in TERMINAL_STATES
@@ -310,6 +313,9 @@ async def read_outcome(cluster: Any, history: History) -> Outcome:
                     backend, info.execution_id, info.attempt_count * (info.execution_id in written)
                 ),
             )
+            if info.execution_id in waited:
+                page = await backend.signal.list(SignalList(**run, without_payloads=True))
+                outcome.signals[info.execution_id] = page.signals
         except ExecutionNotFound:
             continue
     for namespace in cluster.namespaces:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from flowfabric.contract.conditions import Single
-from flowfabric.contract.signal import SignalAccepted
+from flowfabric.contract.conditions import holds
+from flowfabric.worker.answers import deciding_at_ms, seen_by
 from flowfabric.worker.replay.open_waits import OpenWaits
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS, LATE_S, RECOVERY_S
@@ -29,18 +29,11 @@ def watch_waits() -> None:
 
 
 def check_waits_end(outcome: Outcome, history: History) -> None:
-    sent = [call for call in history.called("signal.send") if isinstance(call.reply, SignalAccepted)]
     for note in history.notes["has_waited"] if not history.had(*CLOCK_FAULTS, "wrong_worker_clock") else ():
         wait = note.wait
-        takes_any = isinstance(wait.condition, Single) or wait.name != wait.key  # the latter is an inbox
-        ends = [
-            call.ended
-            for call in sent
-            if (call.command.execution_id, call.command.key) == (note.run, wait.key)
-            and call.began > note.began
-            and takes_any
-            and not call.command.delay_ms
-        ]
+        signals = [each for each in outcome.signals.get(note.run, ()) if each.waitpoint == wait.key]
+        is_answered = signals and holds(wait.condition, seen_by(signals))
+        ends = [outcome.seconds(deciding_at_ms(signals, wait.condition))] if is_answered else []
         ends += [outcome.seconds(wait.expires_at_ms)] if wait.expires_at_ms is not None else []
         end = max(note.began, min(ends, default=note.t))
         is_excused = any(each.began <= note.t and each.ended >= end - RECOVERY_S for each in history.faults)
