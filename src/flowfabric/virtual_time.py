@@ -25,7 +25,7 @@ RESOLUTION_S: Final = 1e-5
 SILENCE_S: Final = 0.05
 """So long by the real clock a handler's open socket may be silent before time goes on."""
 OUTSIDE_S: Final = 10.0
-"""So long by the real clock a child process, a call of aiosqlite or an abandoned step counts as work. Each may never end."""
+"""So long by the real clock a child process, a call of aiosqlite or an abandoned step counts as work."""
 LOOK_EVERY_S: Final = 0.2
 """So often, by the real clock, a loop that waits for threads lets signal handlers run."""
 POLLING_ROUNDS: Final = 50_000

@@ -13,6 +13,7 @@ import pytest
 
 from flowfabric import App, Context, SignalTimeout, SyncContext, distinct
 from flowfabric.contract.errors import Corrupt
+from flowfabric.rules import signal as signal_rules
 from flowfabric.worker.journal import Journal
 
 app = App("waits")
@@ -33,9 +34,9 @@ def reads(monkeypatch) -> list[float]:
     """The times at which handlers read their signals."""
     times, read = [], Journal.read_signals
 
-    async def count(journal: Journal):
+    async def count(journal: Journal, **how):
         times.append(asyncio.get_running_loop().time())
-        return await read(journal)
+        return await read(journal, **how)
 
     monkeypatch.setattr(Journal, "read_signals", count)
     return times
@@ -151,6 +152,29 @@ async def test_waits_share_their_reads(ff, reads, count) -> None:
 
 
 @app.task
+async def chats(ctx: Context, count: int) -> None:
+    inbox = ctx.inbox("answer")
+    for _ in range(count):
+        await inbox.get()
+    seen.append((await ctx.first("race", stop=inbox.get(), busy=ctx.step("busy", asyncio.sleep, LONG_S)))[0])
+
+
+async def test_polling_reads_no_payloads(ff, monkeypatch) -> None:
+    """Else each poll costs as much as the whole conversation."""
+    run = await ff.client.submit(chats, 20)
+    for number in range(20):
+        await run.signal("answer", number)
+    await ff.advance(seconds=1)
+    unpacked, unpack = [], signal_rules.unpack_payload
+    monkeypatch.setattr(signal_rules, "unpack_payload", lambda data: unpacked.append(data) or unpack(data))
+    await ff.advance(seconds=100)
+    assert (seen, unpacked) == ([], [])
+    await answer(ff, run, "inbox", 0)
+    await ff.advance(seconds=3)
+    assert seen == ["stop"] and unpacked
+
+
+@app.task
 async def only_waits(ctx: Context, kind: str) -> None:
     await asyncio.gather(wait(ctx, kind, 100), ctx.sleep("rest", 200))
 
@@ -175,7 +199,7 @@ async def may_give_up(ctx: Context) -> str:
 
 
 async def test_an_unreadable_answer_does_not_lose_a_race(ff, monkeypatch) -> None:
-    async def refuse(_: Journal) -> None:
+    async def refuse(_: Journal, **how) -> None:
         raise Corrupt("a signal cannot be read")
 
     monkeypatch.setattr(Journal, "read_signals", refuse)

@@ -34,7 +34,7 @@ from flowfabric.contract.notice import NoticeStore
 from flowfabric.contract.payloads import Fence
 from flowfabric.contract.quota import QuotaStore
 from flowfabric.contract.schedule import SchedulePublish, ScheduleSet, ScheduleStore, ScheduleTrigger
-from flowfabric.contract.signal import SignalStore
+from flowfabric.contract.signal import SignalList, SignalStore
 from flowfabric.contract.states import Durability
 from flowfabric.contract.step import StepDone, StepsRestart, StepsStore, StepStore
 from flowfabric.contract.stream import StreamStore
@@ -83,6 +83,7 @@ DISPENSABLE: Final[Mapping[type[msgspec.Struct], tuple[str, ...]]] = {
     SchedulePublish: ("actor", "renamed"),
     ScheduleSet: ("actor", "fairness_key", "weight"),
     ScheduleTrigger: ("actor",),
+    SignalList: ("without_payloads",),
     StepDone: ("counted",),
     StepsRestart: ("is_last",),
     StepsStore: ("after", "is_last"),

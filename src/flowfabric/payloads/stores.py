@@ -387,7 +387,7 @@ class CodecStores:
                 return replace(reply, input=await codec.decode(reply.input, Field("input", reply.kind)))
             case Journal():
                 return await self._journal(reply, command.execution_id)
-            case SignalPage():
+            case SignalPage() if not command.without_payloads:
                 return replace(reply, signals=await self._signals(reply.signals, command.execution_id))
             case FramePage():
 

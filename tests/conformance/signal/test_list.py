@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from tests.conformance.world import World, payload
 
 
@@ -18,3 +20,5 @@ async def test_list(world: World) -> None:
         ("b", "to b", "token", b'"b"'),
         ("a", "to a", "token", b'"a"'),
     ]
+    bare = (await world.signal.list(lease.execution_id, without_payloads=True)).signals
+    assert bare == tuple(replace(each, payload=payload("null")) for each in found)

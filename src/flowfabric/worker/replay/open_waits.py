@@ -25,7 +25,7 @@ from flowfabric.worker.errors import HandlerError, PauseRequested
 from flowfabric.worker.in_step import Scope, is_in_step
 from flowfabric.worker.replay.libraries import find_working_library
 from flowfabric.worker.replay.outside_steps import warn_if_cut_off
-from flowfabric.worker.replay.watch import OpenWait, Waiter, Watch
+from flowfabric.worker.replay.watch import OpenWait, WaitingBranch, Watch
 
 if TYPE_CHECKING:
     from flowfabric.worker.steps import Steps
@@ -50,7 +50,7 @@ class OpenWaits:
     def __init__(self, steps: Steps) -> None:
         self._steps: Final = steps
         self._run: Final = steps.run
-        self._open: dict[str, Waiter] = {}
+        self._open: dict[str, WaitingBranch] = {}
         self._watch: Final = Watch(steps, self._open.values())
         self._considering: asyncio.Task[None] | None = None
         self._idle: asyncio.Future[None] | None = None
@@ -76,7 +76,7 @@ class OpenWaits:
     async def until_suspended(self, wait: OpenWait) -> PauseRequested | None:
         """Return how this start of the handler ends, once it only waits; None if the wait may be over before."""
         how: asyncio.Future[PauseRequested | None] = self._run.loop.create_future()
-        self._open[wait.name] = Waiter(wait, how, asyncio.current_task(), self._run.loop.time())
+        self._open[wait.name] = WaitingBranch(wait, how, asyncio.current_task(), self._run.loop.time())
         if self._is_closed:
             how.cancel()
         else:
@@ -226,7 +226,7 @@ class OpenWaits:
             stop(each for each in tasks if each is not own)
 
 
-def _cancel_and_find_gathered(own: asyncio.Task[Any], waiters: Sequence[Waiter]) -> set[str]:
+def _cancel_and_find_gathered(own: asyncio.Task[Any], waiters: Sequence[WaitingBranch]) -> set[str]:
     """Cancel the handler's own task, and return the names of the calls that it has passed to `asyncio.gather`.
 
     A cancel passes through `gather` at once, but not through `wait`, `as_completed` or a task group. It also passes

@@ -44,7 +44,7 @@ class OpenWait(msgspec.Struct):
     """The ones at that waitpoint, if they were read just now."""
 
 
-class Waiter(msgspec.Struct):
+class WaitingBranch(msgspec.Struct):
     """A branch at an open wait."""
 
     wait: OpenWait
@@ -69,7 +69,7 @@ class Waiter(msgspec.Struct):
 class Watch:
     """Watches the open waits of one start of a handler. Belongs to the worker's event loop."""
 
-    def __init__(self, steps: Steps, waiters: Collection[Waiter]) -> None:
+    def __init__(self, steps: Steps, waiters: Collection[WaitingBranch]) -> None:
         self._steps: Final = steps
         self._loop: Final = steps.run.loop
         self._waiters: Final = waiters
@@ -120,19 +120,27 @@ class Watch:
                 yield when() - self._loop.time()
 
     async def _read(self) -> None:
-        """Wake the waits that have their answers, the earliest first."""
-        waiters = [(each, key) for each in self._waiters if (key := each.wait.key) is not None]
-        by_key = defaultdict[str, list[SignalInfo]](list)
+        """Wake the waits that have their answers, the earliest first. Only an answer is worth reading payloads."""
+        waiters, read = [*self._waiters], self._steps.journal.read_signals
         try:
-            for signal in await self._steps.journal.read_signals():
-                by_key[signal.waitpoint].append(signal)
+            if found := _find_answered(waiters, await read(without_payloads=True)):
+                found = _find_answered(waiters, await read())
         except Exception:  # each branch reads again, and so gets the error
-            for waiter, _ in waiters:
-                waiter.wake()
+            for waiter in waiters:
+                if waiter.wait.key is not None:
+                    waiter.wake()
             return
-        found = [(each, by_key[key]) for each, key in waiters]
-        found = [(each, signals) for each, signals in found if holds(each.wait.condition, seen_by(signals))]
         for waiter, signals in sorted(
             found, key=lambda each: deciding_at_ms(each[1], each[0].wait.condition)
         ):
             waiter.wake(signals)
+
+
+def _find_answered(
+    waiters: Sequence[WaitingBranch], signals: Sequence[SignalInfo]
+) -> list[tuple[WaitingBranch, list[SignalInfo]]]:
+    by_key = defaultdict[str, list[SignalInfo]](list)
+    for signal in signals:
+        by_key[signal.waitpoint].append(signal)
+    found = ((each, by_key[key]) for each in waiters if (key := each.wait.key) is not None)
+    return [(each, own) for each, own in found if holds(each.wait.condition, seen_by(own))]
