@@ -152,6 +152,8 @@ def check_files(outcome: Outcome, history: History) -> None:
 
 
 OWN_FAILURES = ("it cannot be done", "not yet")
+OF_FAILED_BRANCHES = ("asks no more for", "Time limits are numbered by function")
+"""A branch has failed outside of steps. Others cleaned up in steps, or it takes their limit at the retry."""
 
 
 def check_histories(outcome: Outcome, history: History) -> None:
@@ -169,8 +171,10 @@ def check_histories(outcome: Outcome, history: History) -> None:
         ):
             continue
         verdict = play_apart(note.history, task)
-        if history.counts[note.run, "note fails"] and "asks no more for" in verdict.message:
-            continue  # a branch failed outside of steps, and the others cleaned up in steps
+        if history.counts[note.run, "note fails"] and any(
+            each in verdict.message for each in OF_FAILED_BRANCHES
+        ):
+            continue
         if verdict.outcome == "unknown" and "runs again" in verdict.message and has_reruns:
             continue
         if verdict.outcome != "goes_on" and not any(each in verdict.message for each in OWN_FAILURES):
