@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
@@ -43,11 +42,6 @@ class _OpenFailure(msgspec.Struct, frozen=True):
     task: asyncio.Task[Any] | None
     """The task that got it."""
 
-    @property
-    def key(self) -> object:
-        """Stands for it in the context of its task, where the task itself would be a cycle."""
-        return self.name, self.task and weakref.ref(self.task)
-
 
 _KNOWN: Final = ContextVar[tuple[object, ...]]("known_failures", default=())
 """The keys of the failures that a task has got. Branches that it starts afterwards inherit them."""
@@ -65,7 +59,8 @@ class Failures:
         self._unsaved: list[_UnsavedFailure] = []
         self._saving: asyncio.Future[None] | None = None
         """Done when the last one is stored."""
-        self._open: list[_OpenFailure] = []
+        self._open: dict[object, _OpenFailure] = {}
+        """By keys that stand for them in the context of a task, where the task itself would be a cycle."""
         self._replayed: dict[str, int] = {}
         """By the names of stored failures that the handler got again: the number of causes before."""
         self._cancels: dict[str, influence.Names] = {}
@@ -101,9 +96,8 @@ class Failures:
         self.detours.fork(name)
         if self._journal.had(name):
             self._replayed[name] = len(self._sequencer.causes) + len(self._unsaved)
-        self._open.append(failure := _OpenFailure(name, asyncio.current_task()))
-        still_open = [each.key for each in self._open] if _KNOWN.get() else ()  # a dead key has no hash
-        _KNOWN.set((*(each for each in _KNOWN.get() if each in still_open), failure.key))
+        self._open[key := object()] = _OpenFailure(name, asyncio.current_task())
+        _KNOWN.set((*(each for each in _KNOWN.get() if each in self._open), key))
         influence.add(name)
 
     def go_on(self) -> None:
@@ -123,18 +117,20 @@ class Failures:
         if handled_error() is not None:
             self._cleanups.append(name)
         if self._open:
-            known = _KNOWN.get()
-            self._open = [
-                each for each in self._open if not (each.key in known or self._is_known_here(each.task))
-            ]
+            for key in (*_KNOWN.get(), *self._find_read()):
+                self._open.pop(key, None)
 
-    def _is_known_here(self, failed: asyncio.Task[Any] | None) -> bool:
+    def _find_read(self) -> list[object]:
+        """Return the keys of the failures of ended branches that the current task may have read."""
         task = asyncio.current_task()
-        if failed is task:
-            return True
-        if failed is not None and not failed.done():
-            return False
-        return task is self._run.own_task or (task is not self._going_on and is_retrieved(failed))
+        is_own = task is self._run.own_task
+        if task is self._going_on and not is_own:
+            return []
+        return [
+            key
+            for key, each in self._open.items()
+            if (is_own or is_retrieved(each.task)) and (each.task is None or each.task.done())
+        ]
 
     def keep_later(
         self, error: BaseException, name: str, describe: Callable[[], StepDone], *, needs_turn: bool = True
@@ -208,7 +204,7 @@ class Failures:
 
     def _find_unanswered(self) -> list[str]:
         """Name the open failures, except ones after which an earlier start began a step or wait."""
-        names, kept = [each.name for each in self._open], self._journal.kept
+        names, kept = [each.name for each in self._open.values()], self._journal.kept
         if kept is None or not names:
             return names
         steps = (kept.steps[each] for each in self._sequencer.unreached if each not in kept.after_failures)
