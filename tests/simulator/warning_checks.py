@@ -12,6 +12,7 @@ from tests.simulator.reviewing import QUESTION
 from tests.simulator.task_checks import find_callers_of_reruns, has_changed
 
 OF_RERUNS = "was undone(,| and is)|the rerun does not come to its|undone work|retention has removed its run"
+RUN_AGAIN = "has run again since this task got"
 
 
 def check_warnings(outcome: Outcome, history: History) -> None:
@@ -36,8 +37,10 @@ def check_warnings(outcome: Outcome, history: History) -> None:
             continue
         if re.search(OF_RERUNS, found[1]) and outcome.was_rerun(found[2]):
             continue
-        if "has run again since this task got" in found[1] and found[2] in with_new_values:
-            continue
+        if found[2] in with_new_values and any(
+            RUN_AGAIN in each and found[2] in each for each in history.warnings
+        ):
+            continue  # with another result the task may take another way
         if (source := re.match(r"its input has a new result of (\S+),", found[1])) and outcome.was_rerun(
             source[1]
         ):
