@@ -144,11 +144,12 @@ async def calls_many(ctx: Context, count: int) -> None:
     await asyncio.gather(ctx.step("busy", asyncio.sleep, LONG_S), *map(branch, range(count)))
 
 
-@pytest.mark.parametrize("count", [1, 50])
+@pytest.mark.parametrize("count", [1, 200])
 async def test_waits_share_their_reads(ff, reads, count) -> None:
     await (await ff.submit(calls_many, count)).result()
     assert len(seen) == count and max(seen) - reads[0] < 103
     assert 50 < len(reads) < 60
+    assert reads[1] - reads[0] == pytest.approx(max(0.05, count / 1_000))
 
 
 @app.task

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 POLL_MIN_S: Final = 0.05
 POLL_MAX_S: Final = 2.0
 """The interval between reads is the age of the youngest wait, within these bounds."""
+POLL_PER_ITEM_S: Final = 0.001
+"""The least interval for each open wait and each signal of the run: a read goes through all of them."""
 BEFORE_LIMIT_S: Final = 0.1
 """One more read comes so long before a time limit or the end of a wait. An earlier answer then wins against it."""
 TICK_S: Final = 0.001
@@ -76,10 +78,12 @@ class Watch:
         self._timer: asyncio.TimerHandle | None = None
         self._due_s: float = math.inf
         self._reading: asyncio.Task[None] | None = None
+        self._signals: int = 0
+        """Their number at the latest read."""
 
     def add(self, wait: OpenWait) -> None:
         """Watch a wait that has just opened."""
-        self._plan(min(POLL_MIN_S if wait.key is not None else math.inf, self._find_left_s(wait)))
+        self._plan(min(self._least_s if wait.key is not None else math.inf, self._find_left_s(wait)))
 
     def stop(self) -> None:
         """Do nothing until the next `add`."""
@@ -87,6 +91,11 @@ class Watch:
             if work is not None:
                 work.cancel()
         self._timer, self._reading, self._due_s = None, None, math.inf
+
+    @property
+    def _least_s(self) -> float:
+        size = len(self._waiters) + self._signals
+        return min(max(size * POLL_PER_ITEM_S, POLL_MIN_S), POLL_MAX_S)
 
     def _find_left_s(self, wait: OpenWait) -> float:
         return math.inf if wait.expires_at_ms is None else (wait.expires_at_ms - self._steps.now_ms()) / 1_000
@@ -110,7 +119,7 @@ class Watch:
                 self._reading = start_aside(self._loop, self._read())
             before = (left_s - BEFORE_LIMIT_S for left_s in (*ends, *self._find_limits()))
             ends += [after_s for after_s in before if after_s > TICK_S]
-            ends.append(min(max(self._loop.time() - max(began), POLL_MIN_S), POLL_MAX_S))
+            ends.append(min(max(self._loop.time() - max(began), self._least_s), POLL_MAX_S))
         self._plan(min(ends, default=math.inf))
 
     def _find_limits(self) -> Iterator[float]:
@@ -123,7 +132,8 @@ class Watch:
         """Wake the waits that have their answers, the earliest first. Only an answer is worth reading payloads."""
         waiters, read = [*self._waiters], self._steps.journal.read_signals
         try:
-            if found := _find_answered(waiters, await read(without_payloads=True)):
+            self._signals = len(signals := await read(without_payloads=True))
+            if found := _find_answered(waiters, signals):
                 found = _find_answered(waiters, await read())
         except Exception:  # each branch reads again, and so gets the error
             for waiter in waiters:
