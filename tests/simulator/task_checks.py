@@ -381,7 +381,12 @@ def check_suspensions(outcome: Outcome, history: History) -> None:
         keys = keys_of(note.condition)
         if note.run in callers and len(keys) == 1 and all(map(called_by, keys)):
             continue
-        if note.name not in keys and not any(key.startswith("budget") or QUESTION in key for key in keys):
+        if note.name in keys or any(key.startswith("budget") or QUESTION in key for key in keys):
+            continue
+        # A loser of `ctx.first` only waits for its cancel while the winner's undone call is made again.
+        stores = (each for each in history.requested("step.store") if each.execution_id == note.run)
+        names = (step.name for each in stores for step in each.steps)
+        if not (outcome.was_rerun(note.run) and any(f"{note.name}: given up" == each for each in names)):
             history.violate("a suspension leaves out a wait", note, note.run)
 
 
