@@ -42,6 +42,14 @@ def reads(monkeypatch) -> list[float]:
     return times
 
 
+@pytest.fixture
+def unpacked(monkeypatch) -> list[bytes]:
+    """The payloads of signals that the store reads."""
+    found, unpack = [], signal_rules.unpack_payload
+    monkeypatch.setattr(signal_rules, "unpack_payload", lambda data: found.append(data) or unpack(data))
+    return found
+
+
 @app.task
 async def takes(ctx: Context, seconds: float) -> None:
     await ctx.sleep("work", seconds)
@@ -160,19 +168,35 @@ async def chats(ctx: Context, count: int) -> None:
     seen.append((await ctx.first("race", stop=inbox.get(), busy=ctx.step("busy", asyncio.sleep, LONG_S)))[0])
 
 
-async def test_polling_reads_no_payloads(ff, monkeypatch) -> None:
+async def test_polling_reads_no_payloads(ff, unpacked) -> None:
     """Else each poll costs as much as the whole conversation."""
     run = await ff.client.submit(chats, 20)
     for number in range(20):
         await run.signal("answer", number)
     await ff.advance(seconds=1)
-    unpacked, unpack = [], signal_rules.unpack_payload
-    monkeypatch.setattr(signal_rules, "unpack_payload", lambda data: unpacked.append(data) or unpack(data))
+    unpacked.clear()
     await ff.advance(seconds=100)
     assert (seen, unpacked) == ([], [])
     await answer(ff, run, "inbox", 0)
     await ff.advance(seconds=3)
     assert seen == ["stop"] and unpacked
+
+
+@app.task
+async def listens(ctx: Context, timeout: float | None) -> None:
+    inbox = ctx.inbox("answer")
+    while True:
+        await inbox.get(timeout=timeout)
+
+
+@pytest.mark.parametrize("timeout", [None, 3_600])
+async def test_a_start_reads_each_message_once(ff, unpacked, timeout) -> None:
+    run = await ff.submit(listens, timeout)
+    for number in range(1, 4):
+        unpacked.clear()
+        await run.signal("answer", number)
+        await ff.advance(seconds=1)
+        assert len(unpacked) == number
 
 
 @app.task
