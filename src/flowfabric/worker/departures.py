@@ -14,7 +14,7 @@ class Departures(msgspec.Struct):
     reordered: dict[str, str] = {}
     """Stored events that the handler requested too late, each with the one that it got instead."""
     uncut: dict[str, bool] = {}
-    """Steps and waits that the handler had given up, and has not cancelled in that turn again. True: nor later."""
+    """Steps and waits that the handler had given up, and has not cancelled again. False: they raise `TooLateAgain`."""
     renamed: dict[str, str] = {}
     """Under which names the run has steps that the handler calls otherwise."""
     decided: set[str] = set()
