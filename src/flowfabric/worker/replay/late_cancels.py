@@ -44,15 +44,28 @@ class LateCancels:
             for each in [each for each, cancel in self._tasks.items() if each.cancelling() <= cancel.others]:
                 del self._tasks[each]
         task, message, others = None, (), cancels_of(asyncio.current_task())
-        while True:
-            try:
-                with shield_from_scopes() if task or is_in_cancelled_scope() else nullcontext():
-                    await self._sequencer.wait(step.name, stored_turn(step), step.number)
-                break
-            except asyncio.CancelledError as error:
-                task, message = asyncio.current_task(), message or error.args[:1]
-                if task is None or self._sequencer.is_ending or is_in_branch():
-                    raise
+        sequencer, turn = self._sequencer, None
+        try:
+            while turn is None or not turn.done():
+                try:
+                    with shield_from_scopes() if task or is_in_cancelled_scope() else nullcontext():
+                        if turn is None:
+                            await sequencer.wait(step.name, stored_turn(step), step.number)
+                            break
+                        await asyncio.wait((turn,))
+                except asyncio.CancelledError as error:
+                    is_repeated = task is not None
+                    task, message = asyncio.current_task(), message or error.args[:1]
+                    if task is None or sequencer.is_ending or is_in_branch():
+                        raise
+                    if is_repeated and turn is None:
+                        # A scope of AnyIO above `gather` cancels in every round. This request outlasts that.
+                        turn = sequencer.request(step.name, stored_turn(step), step.number)
+            else:
+                turn.result()
+        finally:
+            if turn is not None:
+                turn.cancel()
         if task is not None:
             former = self._tasks.get(task)
             self._tasks[task] = _Cancel(
