@@ -23,7 +23,7 @@ def flowfabric_app() -> App:
 
 async def outlast() -> str:
     with suppress(asyncio.CancelledError):
-        await asyncio.sleep(5)
+        await asyncio.sleep(5)  # sleeps: by virtual time
     return "outlasted"
 
 
@@ -51,7 +51,7 @@ async def cancels(ctx: Context, through: str, cause: str) -> None:
         await THROUGH[through](work())
 
     async def slow() -> str:
-        return await asyncio.sleep(3, "done")
+        return await asyncio.sleep(3, "done")  # sleeps: by virtual time
 
     async def beside() -> None:
         got.append(await ctx.step("first", asyncio.sleep, 1, "first"))
