@@ -354,3 +354,26 @@ async def test_inner_steps_of_an_earlier_version_are_no_change(ff: Lab, way: str
     await ff.advance(minutes=1)
     assert happened == ["cancel"]
     assert (await ff.client.run(run.id).describe()).undoing.public_state is PublicState.COMPLETED
+
+
+@app.task
+async def tries_beside_a_failure(ctx: Context, backoff: float, failures: int) -> None:
+    """The outer step fails first. The branch of that try is still in its pause when the next one has paid."""
+
+    async def pay() -> None:
+        await note("try to pay", 0.5, 1)
+        happened.append("paid")
+
+    async def outer() -> None:
+        paying = ctx.using(retries=2, backoff=backoff).step("pay", pay)
+        await asyncio.gather(note("outer", 0.25, failures), paying)
+
+    busy = ctx.step("busy", asyncio.sleep, 60)
+    await asyncio.gather(busy, ctx.using(retries=9, backoff=1).step("outer", outer))
+
+
+@pytest.mark.parametrize("failures", [1, 2, 4])
+@pytest.mark.parametrize("backoff", [0.1, 1.5, 3])
+async def test_a_branch_of_a_failed_try_makes_no_inner_step_run_again(ff: Lab, backoff, failures) -> None:
+    await (await ff.submit(tries_beside_a_failure, backoff, failures)).result()
+    assert happened.count("paid") == 1
