@@ -155,12 +155,17 @@ async def in_turn_by_anyio(ctx: Context) -> None:
     async def follows(source: Any, *arguments: Any) -> None:
         await source(*arguments)
 
+    async def in_a_group() -> None:
+        async with anyio.create_task_group() as group:
+            group.start_soon(follows, anyio.Event().wait)
+
     locks = anyio.Lock(), anyio.Semaphore(1), anyio.CapacityLimiter(1), anyio.Condition()
     with send, receive, full, unread:
         await asyncio.gather(
             *(branch(lock, f"{name}{at}") for at, lock in enumerate(locks) for name in "ab"),
             *map(follows, (anyio.Event().wait, receive.receive, receive.__anext__)),
             follows(full.send, 1),
+            in_a_group(),
         )
 
 

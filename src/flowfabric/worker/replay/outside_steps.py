@@ -34,7 +34,15 @@ _WAITS_FOR_BRANCHES: Final = (
     "contextlib",
 )
 """Modules in which a branch waits for other branches, except in `asyncio.sleep`."""
-_WAITS_OF_ANYIO: Final = ("Event.", "Lock.", "Semaphore.", "Condition.", "CapacityLimiter.", "MemoryObject")
+_WAITS_OF_ANYIO: Final = (
+    "Event.",
+    "Lock.",
+    "Semaphore.",
+    "Condition.",
+    "CapacityLimiter.",
+    "MemoryObject",
+    "TaskGroup.",
+)
 """The same for the classes of AnyIO."""
 
 
