@@ -30,6 +30,8 @@ CALLBACKS_AT_ONCE_MAX = 100_000
 """More callbacks than this between two timers are a busy loop, ..."""
 TIMERS_MAX, TIMERS_WITHIN_S = 20_000, 10
 """... and so are more timers than this within so many seconds."""
+SPIN_CALLBACKS, SPINS_MAX = 5_000, 40
+"""A cancelled scope of AnyIO polls while a branch cleans up. Time goes on after so many callbacks, and so often."""
 PROCESS: contextvars.ContextVar[Process | None] = contextvars.ContextVar("process", default=None)
 
 _monotonic, _time_ns, _sleep, _urandom = time.monotonic, time.time_ns, time.sleep, os.urandom
@@ -196,7 +198,7 @@ class Loop(VirtualLoop):
         self.epoch_s = EPOCH_S
         """The wall clock at time 0."""
         self._timers: list[tuple[float, int, Handle]] = []
-        self._at_once = self._jumps = 0
+        self._at_once = self._jumps = self._spins = 0
         self._jumps_since = 0.0
         self.stall_s: Callable[[], float] | None = None
         """How long everything stands still before a process reads a clock."""
@@ -263,6 +265,13 @@ class Loop(VirtualLoop):
         while timers and timers[0][0] <= due:
             ready.append(heappop(timers)[2])
         self._at_once += len(ready)
+        if (
+            self._at_once > SPIN_CALLBACKS
+            and timers
+            and self._spins < SPINS_MAX
+            and any(map(_is_of_scope, ready))
+        ):
+            self._now, self._at_once, self._spins = max(self._now, timers[0][0]), 0, self._spins + 1
         if self._at_once > CALLBACKS_AT_ONCE_MAX:
             busiest = Counter(repr(getattr(each.callback, "__self__", each.callback)) for each in ready)
             raise BusyLoop(f"time stands still: {busiest.most_common(5)}")
@@ -287,6 +296,10 @@ class Loop(VirtualLoop):
                 handle.context.run(handle.callback, *handle.args)
             except (Exception, asyncio.CancelledError) as error:
                 self.call_exception_handler({"message": "Exception in callback", "exception": error})
+
+
+def _is_of_scope(handle: Any) -> bool:
+    return type(getattr(handle.callback, "__self__", None)).__name__ == "CancelScope"
 
 
 def _describe(timer: Handle) -> str:

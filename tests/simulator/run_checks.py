@@ -242,9 +242,12 @@ def _is_decided_anew(history: History, was: Any, note: Any) -> bool:
     if note.attempt and history.counts[note.run, "note fails"]:
         return True
     stores = (each.command for each in history.called("step.store") if was.t <= each.began <= note.t)
-    return any(
-        name.startswith(EXPIRED) for each in stores if each.execution_id == note.run for name in each.forget
-    )
+    forgotten = [name for each in stores if each.execution_id == note.run for name in each.forget]
+    if was.name.startswith(
+        ("settle", "scope")
+    ):  # their values do not show the failures and cancels that went along
+        return len(forgotten) > 1 or any(name.startswith(EXPIRED) for name in forgotten)
+    return any(name.startswith(EXPIRED) for name in forgotten)
 
 
 def _has_gone_on(history: History, note: Any) -> bool:
