@@ -461,8 +461,8 @@ class Sequencer:
             if is_woken:
                 return
         released = self._pop_turn(turn)
-        for name in missing:
-            del self._expected[name]
+        # The handler may have skipped some meanwhile.
+        missing = {name: each for name in missing if (each := self._expected.pop(name, None)) is not None}
         is_new = turn is NEW or self.has_new  # a new step waits while other branches get their stored events
         if is_new or (missing and (kept := self._journal.kept) and kept.has_only_repeated):
             self.passed_by += [name for name in missing if isinstance(name, str)]
