@@ -487,3 +487,36 @@ async def is_deployed_between_attempts(ctx: Context, texts: list[str]) -> list[s
 async def test_a_renamed_task_takes_a_detours_call_only_with_its_arguments(ff: Client, texts) -> None:
     assert await (await ff.submit(is_deployed_between_attempts, texts)).result() == texts
     assert sorted(sent) == sorted({"sorry", *texts})
+
+
+@app.task(retries=1)
+async def numbers_beside_a_held_failure(ctx: Context, second: str) -> list[str]:
+    """A branch takes a number between its failure and raising it. Another one, which knows of nothing, follows."""
+
+    async def pay(item: str, *, fails: bool = False) -> str:
+        if fails and not ctx.retry_count:
+            raise ConnectionError
+        return item
+
+    async def holds() -> str:
+        found = await asyncio.gather(ctx.step("first", pay, "", fails=True), return_exceptions=True)
+        paying = ctx.step(ctx.unique_name("pay"), pay, "a", fails=second == "fails")
+        found += await asyncio.gather(paying, return_exceptions=True)
+        for error in (each for each in found if isinstance(each, Exception)):
+            raise error
+        return found[1]
+
+    async def follows() -> str:
+        await ctx.step("slow", asyncio.sleep, 5)
+        return await ctx.step(ctx.unique_name("pay"), pay, "b")
+
+    found = await asyncio.gather(holds(), follows(), return_exceptions=True)
+    for error in (each for each in found if isinstance(each, Exception)):
+        raise error
+    return found
+
+
+@pytest.mark.parametrize("second", ["fails", "succeeds"])
+async def test_a_number_that_moves_up_has_a_warning(ff, second) -> None:
+    found, lines = await finish(ff, numbers_beside_a_held_failure, second)
+    assert any("got its number after" in line for line in lines) == (found != ["a", "b"])

@@ -171,7 +171,9 @@ class Detours:
         uses = [use for use, _ in self._uses[min(starts) :]] if starts else []
         if not any(name.startswith(EXPIRED) for name in forgotten):
             aside = {number for number, got in self._behind.items() if forgotten.isdisjoint(got)}
-            uses = [use for use in uses if use.number not in aside]
+            first = {use.plain: at for at, use in reversed([*enumerate(uses)]) if use.number not in aside}
+            # A number of the detour is taken later at the retry, so all after it move up.
+            uses = [use for at, use in enumerate(uses) if at >= first.get(use.plain, len(uses))]
         return self.encode(f"{DETOUR}{epoch}", uses)
 
     def encode(self, name: str, uses: Sequence[Use]) -> list[StepDone]:
