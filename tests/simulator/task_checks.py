@@ -18,6 +18,7 @@ from flowfabric.contract.versions import version_of
 from flowfabric.payloads.settings import KEYS
 from flowfabric.worker.attempts import STOPPED
 from flowfabric.worker.leases import DRAINING, loss_reason
+from flowfabric.worker.step_records import name_given_up
 from tests.simulator import sagas, scripted
 from tests.simulator.clients import BY_OPERATOR
 from tests.simulator.cluster import LEASE_TTL_S
@@ -386,7 +387,7 @@ def check_suspensions(outcome: Outcome, history: History) -> None:
         # A loser of `ctx.first` only waits for its cancel while the winner's undone call is made again.
         stores = (each for each in history.requested("step.store") if each.execution_id == note.run)
         names = (step.name for each in stores for step in each.steps)
-        if not (outcome.was_rerun(note.run) and any(f"{note.name}: given up" == each for each in names)):
+        if not (outcome.was_rerun(note.run) and name_given_up(note.name, 1) in names):
             history.violate("a suspension leaves out a wait", note, note.run)
 
 
