@@ -208,27 +208,26 @@ def spend_late(
     holder, report_id = book.holder(command.execution_id), command.report_id
     epoch = command.fence.lease_epoch if command.fence else None
     holder = holder if is_admitted(holder, epoch) else None
+
+    def has_come_in_time(budget: str) -> bool:
+        """A proxy may have delivered a copy under the lease."""
+        if holder is not None:
+            return report_id in holder.reported
+        return ledger.has_counted(book, budget, run.execution_id, epoch, report_id)
+
     is_repeated, passed = False, tuple[str, ...]()
     for need in needs:
         limit = book.limit(need.limit)
         if limit is None or limit.concept != "budget" or not rules.of_budget(limit, command.usage):
             continue
         remembered = report_id and ledger.report_key(need.limit, run.execution_id + report_id)
-        # A proxy may have delivered a copy in time.
-        if remembered and (
-            ledger.is_reported(book, remembered)
-            or (
-                report_id in holder.reported
-                if holder is not None
-                else ledger.has_counted(book, need.limit, run.execution_id, epoch, report_id)
-            )
-        ):
+        if remembered and (ledger.is_reported(book, remembered) or has_come_in_time(need.limit)):
             is_repeated = True
             continue
         value = value_of(payload, limit.per)[: limits.NAME_LENGTH_MAX] if limit.per else ""
         entry = Entry(book.now_ms, 0, run.execution_id, run.kind, run.creator, command.usage, remembered)
         passed += _count(book, for_value(need, limit, payload).standing, limit, value, entry)
-    if holder is not None and report_id not in holder.reported:  # such a copy may still come
+    if holder is not None and report_id not in holder.reported:  # a copy may still come in time
         book.hold(command.execution_id, _remembering(holder, report_id))
     return UsageApplied(repeated=is_repeated, passed=passed)
 

@@ -74,7 +74,7 @@ class UsageReport:
             with suppress(FlowFabricError):
                 await self._sending
                 return
-        # The store remembers late reports apart from the others: a repetition as a late one could count twice.
+        # A repetition as a late report could count twice: on an earlier server, or after many entries of the ledger.
         command = replace(self._command, is_late=not self._may_have_counted)
         for tries in count():
             with suppress(*TRANSIENT):
