@@ -103,6 +103,27 @@ def _beside(execution_id: ExecutionId) -> ExecutionId:
 
 
 @pytest.mark.parametrize("store", OTHER_STORES)
+async def test_decisions_from_memory_keep_up_with_the_time(store: str) -> None:
+    """The time spent in deciding counts. Else a busy rate would forget its starts seconds too early."""
+    clock = ManualClock(start_ms=START_MS)
+    backend = await backends.connect(emptied(store), clock=clock, partitions=FEW)
+    lags: list[int] = []
+
+    def slowly(loaded: Loaded, now_ms: int) -> Decision:
+        lags.append(clock.now_ms() - now_ms)
+        clock.advance(100)
+        return Decision(record=replace(loaded.record, last_mutation_at_ms=now_ms))
+
+    try:
+        request = DecisionRequest(await create(backend), None, slowly, keeps=(), follows=lambda _: True)
+        for _ in range(10):
+            await backend.ledger.settle(request)
+        assert lags == [0] * 10
+    finally:
+        await backend.close()
+
+
+@pytest.mark.parametrize("store", OTHER_STORES)
 async def test_a_lease_that_runs_out_before_the_decision_is_written(store: str) -> None:
     """A decision is not written after the instant at which the rule would have said something else."""
     clock = ManualClock(start_ms=START_MS)

@@ -40,6 +40,8 @@ PATIENCE_S: Final = 10.0
 LEFT_MAX: Final = 1_000
 """Executions whose state is remembered after a commit."""
 PAUSE_MAX_S: Final = 0.02
+TIME_KEPT_MS: Final = 60_000
+"""How long the store's time is counted on from a load: the two clocks drift apart."""
 
 Outcome = Decision[Any] | Exception
 Spawn = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
@@ -73,12 +75,19 @@ class Records(Protocol):
         ...
 
 
+class _Reading(msgspec.Struct, frozen=True):
+    """The store's time in a load, and this process's at the answer. A time derived from them is never ahead."""
+
+    store_ms: int
+    own_ms: int
+
+
 class _LastState(msgspec.Struct, frozen=True):
     """A run as this process has last read or written it; the next commit checks that."""
 
     found: LoadedRuns
     keeps: tuple[Wanted, ...]
-    at_ms: int
+    reading: _Reading
 
 
 class _Caller(msgspec.Struct):
@@ -170,16 +179,18 @@ class SharedLedger:
         """Decide about the remembered run without reading it; None when it is unknown or outdated."""
         execution_id = callers[0].asked.execution_id
         left = self._left.get(execution_id)
-        if left is None or not all(_does_follow(caller.asked, left) for caller in callers):
+        if left is None or (age_ms := self._now_ms() - left.reading.own_ms) > TIME_KEPT_MS:
+            return None
+        if not all(_does_follow(caller.asked, left) for caller in callers):
             return None
         del self._left[execution_id]
-        now_ms = left.found.now_ms + max(0, self._now_ms() - left.at_ms)
+        now_ms = max(left.found.now_ms, left.reading.store_ms + age_ms)
         draft = Draft(msgspec.structs.replace(left.found, now_ms=now_ms))
         outcomes = _decide(draft, callers)
         # Only a write is compared with the store.
         if _ask_further(callers, outcomes) or draft.changes[execution_id].after is None:
             return None
-        if await self._write(self._records, callers, draft):
+        if await self._write(self._records, callers, draft, left.reading):
             return outcomes
         self._remember(execution_id, None)
         return None
@@ -193,21 +204,23 @@ class SharedLedger:
         attempt_ids = {each for each in named if each is not None}
         found = await records.load(_executions_of(callers), attempt_ids, _wants_of(callers))
         while True:
+            reading = _Reading(found.now_ms, self._now_ms())
             draft = Draft(found, is_shared=len(callers) > 1)
             outcomes = _decide(draft, callers)
             more = _ask_further(callers, outcomes)
             if not more:
                 if _is_unchecked_failure(draft, outcomes) and await _has_changed(records, found):
                     return None
-                return outcomes if await self._write(records, callers, draft) else None
+                return outcomes if await self._write(records, callers, draft, reading) else None
             # No commit checks that a run is still absent, and the runs loaded now may name it.
             more += sorted(set(_executions_of(callers)).difference(found.loaded, more))
             formers = attempt_ids if more[0] == callers[0].asked.execution_id else ()
             found = found.merge_load(more, await records.load(more, formers, _wants_of(callers)))
 
-    async def _write(self, records: Records, callers: Sequence[_Caller], draft: Draft) -> bool:
+    async def _write(
+        self, records: Records, callers: Sequence[_Caller], draft: Draft, reading: _Reading
+    ) -> bool:
         """Commit the decisions, and remember the run for its next operation."""
-        at_ms = self._now_ms()
         changes = tuple(draft.changes.values())
         await _take_places(records, changes)
         for execution_id, change in draft.changes.items():
@@ -222,7 +235,7 @@ class SharedLedger:
             version = change.version if is_read else committed.version
             if version is not None and (is_read or asked.execution_id not in self._left):
                 left = draft.state_after(asked.execution_id, version, asked.keeps)
-                self._remember(asked.execution_id, _LastState(left, asked.keeps, at_ms))
+                self._remember(asked.execution_id, _LastState(left, asked.keeps, reading))
         return committed.is_done
 
     def _remember(self, execution_id: ExecutionId, left: _LastState | None) -> None:
