@@ -18,7 +18,7 @@ from flowfabric.contract.ids import ExecutionId
 from flowfabric.contract.relations import CancellationPolicy
 from flowfabric.contract.states import PublicState
 from flowfabric.contract.worker import WorkerList
-from flowfabric.worker import Worker, former_holders, unfinished
+from flowfabric.worker import Worker, attempts, former_holders, unfinished
 from tests.worker.rig import Rig, until
 
 app = App("shop")
@@ -156,6 +156,30 @@ async def test_a_worker_that_stops(rig: Rig) -> None:
                 await until(lambda: stopping.done() or "worker_waits_for_unfinished" in str(lines))
                 await expect_waiting(rig, run)
                 await stopping
+
+
+@app.task
+async def order_in_a_thread(ctx: Context) -> None:
+    await ctx.undo("pay", refund)
+    await ctx.step("pay", pay)
+
+
+async def test_a_worker_that_hands_a_run_back_beside_its_step(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The run may be cancelled and undone as soon as it is released."""
+    listed, report = [], attempts.report
+
+    async def look_first(*args):
+        listed.extend(each.unfinished for each in (await rig.stores.worker.list(WorkerList())).workers)
+        may_end.set()
+        return await report(*args)
+
+    monkeypatch.setattr(attempts, "report", look_first)
+    async with Worker(rig.stores, app, lease_ttl="2s", drain_timeout=0):
+        run = await rig.submit(order_in_a_thread)
+        await until(lambda: bool(happened))
+    assert listed == [(run,)]
 
 
 @pytest.mark.parametrize(
