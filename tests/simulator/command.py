@@ -24,6 +24,7 @@ from tests.simulator.shrinking import shrink
 from tests.simulator.simulation import Case, Report, simulate
 
 PLANTED_SEEDS_MAX = 100
+MODES = {"bursts": bursts.draw, "dense": dense.draw, "narrow": narrow.draw, "tangled": narrow.draw_tangled}
 
 
 def parse() -> argparse.Namespace:
@@ -45,6 +46,7 @@ def parse() -> argparse.Namespace:
     add("--bursts", action="store_true", help="draw small scenarios, with faults in quick succession")
     add("--dense", action="store_true", help="draw scenarios with many of the rare parts and setups at once")
     add("--narrow", action="store_true", help="draw many runs of one part, from a few items and operations")
+    add("--tangled", action="store_true", help="draw as --narrow, with branches that cancel, join and nest")
     add("--history", type=Path, help="write the history of the last simulation to this file")
     add("--snapshots", metavar="FOLDER", help="save the store there at several times, as MILLISECONDS.db")
     add(
@@ -97,8 +99,7 @@ def _cases(options: argparse.Namespace) -> Iterator[tuple[str, Case]]:
     for path in options.files:
         yield path.name, msgspec.json.decode(path.read_bytes(), type=Case)
     count = 0 if options.files else None if options.hours else options.seeds
-    modes = [(options.bursts, bursts), (options.dense, dense), (options.narrow, narrow), (True, scenarios)]
-    draw = next(mode for is_chosen, mode in modes if is_chosen).draw
+    draw = next((draw for mode, draw in MODES.items() if getattr(options, mode)), scenarios.draw)
     for seed in map(str, itertools.islice(itertools.count(options.seed), count)):
         added = [event for name in options.fault for event in scenarios.repeat_fault(seed, name)]
         yield f"seed {seed}", Case(seed, [*draw(seed), *added])

@@ -73,6 +73,8 @@ class History(logging.Handler):
         self.faults: list[Fault] = []
         self.silenced: set[str] = set()
         """The processes that were killed, frozen or cut off."""
+        self.stall_s = 0.0
+        """The longest stall of a statement. A decision's time may be that much before its commit."""
         self.lines: list[tuple[float, str]] = []
         self.warnings: list[str] = []
         self.violations: list[dict[str, Any]] = []

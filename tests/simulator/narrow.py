@@ -28,6 +28,12 @@ TRAITS = (
     *("undo", "failures") * 3,
 )
 """The first fields of rare choices in `Drawer`."""
+TANGLES = (
+    ("scope", "scope", "first", "within", "group", "outlast"),
+    ("gather", "collect", "collect", "throttle", "as_completed", "pool", "background"),
+    ("nested", "nested", "try", "hold", "finally", "call", "inbox"),
+)
+"""Items that cancel branches, that join them, and that change the course of one."""
 LIMITED = ["capped", "tenant", "gated", "rated", "run_rated", "threaded", "special", *PAID]
 LASTING = ("late_timers", "stray_requests", "stalled_statements", "echoes", "stutter", "hiccups")
 SETUPS = ({"shared": True}, {"embedded": 2}, {"result_bytes": 0}, {"large_from": 8}, {"servers": 1})
@@ -61,9 +67,9 @@ def _fail_one_branch(chance: random.Random, branches: list[Item]) -> None:
         branches.append({"do": "step", "name": "stepp.l", "seconds": chance.choice([3, 5, 7])})
 
 
+BRANCHED: list[Part] = [*[_ordinary] * 6, *[_pipeline, _pipeline, second_tries.draw] * 2]
 PARTS: list[Part] = [
-    *[_ordinary] * 6,
-    *[_pipeline, _pipeline, second_tries.draw] * 2,
+    *BRANCHED,
     *(scenarios.draw_hammered, scenarios.draw_spared, scenarios.draw_revived, scenarios.draw_redone),
     scenarios.draw_stepwise,
     lambda seed, *_: scenarios.draw_sagas(seed),
@@ -73,9 +79,19 @@ PARTS: list[Part] = [
 
 
 def draw(seed: str) -> list[Event]:
+    return _draw(seed, PARTS, [])
+
+
+def draw_tangled(seed: str) -> list[Event]:
+    """Return runs with branches that are made mostly of items from each of `TANGLES`."""
+    chance = random.Random(f"{seed}/tangled")
+    return _draw(seed, BRANCHED, [chance.choice(each) for each in TANGLES])
+
+
+def _draw(seed: str, parts: list[Part], added: list[str]) -> list[Event]:
     chance = random.Random(f"{seed}/narrow")
-    part, kinds = chance.choice(PARTS), ["retried", *chance.sample(list(OPTIONS), chance.randrange(3))]
-    items = ["step", *chance.sample(FORMS, chance.randint(1, 3))]
+    part, kinds = chance.choice(parts), ["retried", *chance.sample(list(OPTIONS), chance.randrange(3))]
+    items = ["step", *added, *chance.sample(FORMS, chance.randint(1, 3 - bool(added)))]
     items += chance.sample(HABITS, chance.randrange(2))
     items += chance.sample(LEAVES, chance.randint(1, 3))
     items += [each for each in ("call", "collect") if chance.random() < 0.3]

@@ -113,7 +113,8 @@ def check_changes(outcome: Outcome, history: History) -> None:
         names = defaultdict(list)
         for _, change in note.changes:
             names[change.execution_id].append(change.name.value)
-        read_until = max((outcome.seconds(change.at_ms) for _, change in note.changes), default=0) - 0.01
+        read_until = max((outcome.seconds(change.at_ms) for _, change in note.changes), default=0)
+        read_until -= 0.01 + history.stall_s
         is_prompt = _is_prompt(history, note.began, note.began) and _is_prompt(
             history, note.t - LATE_S, note.t
         )

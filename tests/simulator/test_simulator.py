@@ -33,7 +33,7 @@ def test_former_failures(part: int) -> None:
     assert simulate(*FAILURES[part::3]).count(": ok") == len(FAILURES[part::3])
 
 
-@pytest.mark.parametrize("mode", ["--dense", "--narrow"])
+@pytest.mark.parametrize("mode", ["--dense", "--narrow", "--tangled"])
 def test_a_scenario_of_a_mode(mode: str) -> None:
     assert ": ok" in simulate(mode, "--seed", 1)
 
