@@ -41,9 +41,8 @@ def check_warnings(outcome: Outcome, history: History) -> None:
             RUN_AGAIN in each and found[2] in each for each in history.warnings
         ):
             continue  # with another result the task may take another way
-        if (source := re.match(r"its input has a new result of (\S+),", found[1])) and outcome.was_rerun(
-            source[1]
-        ):
+        source = re.match(r"its input has a new result of (\S+),", found[1])
+        if source and (outcome.was_rerun(source[1]) or _is_beside_a_rerun(outcome, found[2])):
             continue
         is_idle = "at asyncio.sleep (loop.py" in found[1] and history.counts[found[2], "note idles"]
         is_limited = "the time limit in line" in found[1] and history.counts[found[2], "note limits"]
@@ -61,6 +60,16 @@ def check_warnings(outcome: Outcome, history: History) -> None:
             history, found[2], found[1]
         ):
             history.violate("correct code is warned of", found[1], found[2])
+
+
+def _is_beside_a_rerun(outcome: Outcome, run: str) -> bool:
+    """Whether another member of its workflow was rerun. A third one may then win their race."""
+    flow_id = outcome.runs[run].info.flow_id if run in outcome.runs else ""
+    return any(
+        each.info.flow_id == flow_id and each.info.replay_count
+        for key, each in outcome.runs.items()
+        if key != run
+    )
 
 
 def _is_left_by_gather(history: History, run: str, warning: str) -> bool:
