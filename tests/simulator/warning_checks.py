@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from flowfabric.contract.relations import UNDOES_TAG
-from flowfabric.contract.step import name_inside
+from flowfabric.contract.step import NOTE, name_inside
 from tests.simulator.history import History
 from tests.simulator.outcome import Outcome
 from tests.simulator.reviewing import QUESTION
@@ -53,7 +53,9 @@ def check_warnings(outcome: Outcome, history: History) -> None:
             for each in ("holds", "limits", "drops_a_failure", "tidies", "fails")
         )
         if "got its number after" in found[1]:
-            is_racy = may_detour or outcome.has_forgotten_timers(found[2])
+            is_racy = (
+                may_detour or outcome.has_forgotten_timers(found[2]) or _shares_a_turn(history, found[2])
+            )
         if "Time limits are numbered by function" in found[1]:
             is_racy = history.counts[found[2], "note fails"]
         if not (is_idle or is_limited or is_left or is_racy) and not _is_left_by_gather(
@@ -69,6 +71,15 @@ def _is_beside_a_rerun(outcome: Outcome, run: str) -> bool:
         each.info.flow_id == flow_id and each.info.replay_count
         for key, each in outcome.runs.items()
         if key != run
+    )
+
+
+def _shares_a_turn(history: History, run: str) -> bool:
+    """Whether a failure was stored with a result. Either may have woken a branch that went on then."""
+    stores = (each for each in history.requested("step.store") if each.execution_id == run)
+    return any(
+        {"failed", "done"} <= {step.outcome for step in each.steps if step.payload.content_type != NOTE}
+        for each in stores
     )
 
 
