@@ -104,7 +104,7 @@ def _beside(execution_id: ExecutionId) -> ExecutionId:
 
 @pytest.mark.parametrize("store", OTHER_STORES)
 async def test_decisions_from_memory_keep_up_with_the_time(store: str) -> None:
-    """The time spent in deciding counts. Else a busy rate would forget its starts seconds too early."""
+    """The time spent in deciding counts. Else a rate may date its starts back, and forget them too early."""
     clock = ManualClock(start_ms=START_MS)
     backend = await backends.connect(emptied(store), clock=clock, partitions=FEW)
     lags: list[int] = []
