@@ -82,7 +82,7 @@ def check_leases_last(outcome: Outcome, history: History) -> None:
         for call in history.called("lease.revoke")
         if getattr(call.reply, "reason", "") == "already_expired"
     ]
-    started = {(note.run, note.epoch) for note in history.notes["start"]}
+    started = {(note.run, note.epoch) for note in history.notes["start"] if not note.is_past}
     overtaken = _find_overtaken_claims(history)
     # A member of a cancelled workflow may keep its lease, and is refused a new call.
     refused = {call.command.execution_id for call in history.called("flow.call") if _is_answer(call.reply)}
