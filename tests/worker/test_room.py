@@ -311,3 +311,43 @@ async def was_cancelled_at_a_refusal(ctx: Context) -> str:
 async def test_a_refusal_that_is_no_longer_cancelled_is_checked_again(ff) -> None:
     run = await begin(ff, was_cancelled_at_a_refusal, 100, "fail")
     assert await run.result() == "draft"
+
+
+async def dawdle() -> str:
+    paid.append("slow")
+    await asyncio.sleep(60)  # sleeps: by virtual time
+    return "slow"
+
+
+@app.task(budget="tokens")
+async def gives_up_in_a_block(ctx: Context, way: str, retries: int) -> str:
+    async def slowly(ctx: Context) -> str:
+        async with ctx.reserve(tokens=10):
+            return await ctx.using(retries=retries).step("slow", dawdle)
+
+    if way == "first":
+        await ctx.first("race", slow=slowly(ctx), late=5)
+    elif way == "timeout":
+        with suppress(TimeoutError):
+            await asyncio.wait_for(slowly(ctx), 5)
+    else:
+        branch = asyncio.create_task(slowly(ctx))
+        await ctx.sleep("patience", 5)
+        branch.cancel()
+        await asyncio.wait((branch,))
+        assert branch.cancelled()
+    await ctx.step("draft", buy, ctx, "draft")
+    await ctx.wait_for_signal("review")
+    return "late"
+
+
+@pytest.mark.parametrize("retries", [0, 2])
+@pytest.mark.parametrize("way", ["first", "timeout", "cancel"])
+@pytest.mark.parametrize("how", ["fail", "wait", "ask"])
+async def test_a_step_that_was_given_up_needs_no_reservation(ff, how, way, retries) -> None:
+    run = await begin(ff, gives_up_in_a_block, 15, how, way=way, retries=retries)
+    await ff.advance(seconds=10)
+    await run.signal("review")
+    await ff.advance(seconds=10)
+    assert (await run.state, paid) == ("completed", ["slow", "draft"])
+    assert not [step.name for step in await run.steps() if "no room" in step.name or "budget" in step.name]

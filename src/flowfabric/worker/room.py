@@ -9,6 +9,7 @@ from typing import Final
 from flowfabric.contract.step import short_name
 from flowfabric.worker.errors import PermanentError
 from flowfabric.worker.in_step import is_in_step
+from flowfabric.worker.replay.first import has_lost
 from flowfabric.worker.step_records import failure_in, name_given_up
 from flowfabric.worker.steps import Steps
 
@@ -27,10 +28,13 @@ def may_lack_room(steps: Steps, name: str) -> bool:
 
 
 async def find_room(steps: Steps, name: str) -> None:
-    """Begin no step past the limit of a budget. A stored one needs no room."""
+    """Begin no step past the limit of a budget. A stored one needs no room, nor one that the handler gives up."""
 
     async def check() -> None:
-        if str(name) not in (await steps.journal.read()).steps:
+        if str(name) not in (stored := (await steps.journal.read()).steps):
+            if (steps.name_next_cancel(name) in stored or has_lost()) and not steps.journal.has(name):
+                await steps.begin(name)  # it returns only if no cancel comes
+                steps.drop(name)
             for reserve in RESERVATIONS.get():
                 await reserve()
             if steps.run.find_room is not None:
