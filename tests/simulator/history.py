@@ -70,6 +70,8 @@ class History(logging.Handler):
         self.sent_at: dict[int, float] = {}
         """When each command of `requests` was sent to its server, by its `id`."""
         self.notes: dict[str, list[Any]] = defaultdict(list)
+        self.got_before: dict[tuple[str, str, int], int] = {}
+        """By run, step and epoch: the number of notes `got` at its last request. Its function may begin later."""
         self.faults: list[Fault] = []
         self.silenced: set[str] = set()
         """The processes that were killed, frozen or cut off."""

@@ -250,7 +250,12 @@ def _is_decided_anew(history: History, was: Any, note: Any) -> bool:
 
 def _has_gone_on(history: History, note: Any) -> bool:
     """Whether a step, call or wait began later under the same lease. Only then is an expired timer stored."""
-    begun = [(each.run, each.epoch, each.t) for each in history.notes["begin"]]
+    number = next(at for at, each in enumerate(history.notes["got"], 1) if each is note)
+    begun = [
+        (each.run, each.epoch, each.t)
+        for each in history.notes["begin"]
+        if history.got_before.get((each.run, each.name, each.epoch), number) >= number
+    ]
     for call in history.called("flow.call", "suspension.suspend"):
         if call.is_ok and not getattr(call.command, "undoes", False):
             sent_at = history.sent_at.get(id(call.command), call.began)

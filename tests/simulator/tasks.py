@@ -257,6 +257,9 @@ class Interpreter(Habits):
             names = [ctx.unique_name("turn")]
         arguments = ctx.execution_id, item, ctx.fencing_token, names
         renamed = {"formerly": name} if name in names[1:] else {}
+        History.current.got_before[ctx.execution_id, name, ctx.fencing_token] = len(
+            History.current.notes["got"]
+        )
         try:
             function = blocking_effect if is_blocking else effect
             value = await _result(steps.step(names[0], function, *arguments, **renamed))
