@@ -35,9 +35,11 @@ LEAVES = (
     "refused",
     *["tidy"] * 2,
     "renamed",
+    *["unwinds", "outer"],
 )
 LIMITS = ("timeout", "wait_for", "scope")
-BLOCKS = (*["series", "first", "gather"] * 2, "first", "reserve", "background", "group", "race", *LIMITS)
+RACES = ("race", "anyio_race")
+BLOCKS = (*["series", "first", "gather"] * 2, "first", "reserve", "background", "group", *RACES, *LIMITS)
 app = App("numbers")
 paid: Counter[str] = Counter()
 results: list[Any] = []
@@ -59,8 +61,29 @@ def draw(chance: random.Random, depth: int = 0, *, is_in_scope: bool = False) ->
     if is_in_scope and way in ("group", "race"):  # AnyIO loses its cancel in these, also outside of tasks
         way = "first"
     count = 0 if way in LEAVES else 1 if way in (*LIMITS, "reserve") else chance.choice([2, 2, 3])
-    inner = (draw(chance, depth + 1, is_in_scope=is_in_scope or way == "scope") for _ in range(count))
+    inner = (
+        draw(chance, depth + 1, is_in_scope=is_in_scope or way in ("scope", "anyio_race"))
+        for _ in range(count)
+    )
     return [way, chance.choice([0, 0, 0, 1, 2]), *inner]
+
+
+def draw_races(chance: random.Random) -> Plan:
+    """Return branches whose races are decided in one turn, with losers of all kinds."""
+    losers = [[way, 2] for way in ("unwinds", "unwinds", "step", "nap", "tidy", "outer")]
+    losers += [
+        ["outer", 1],
+        ["step", 1],
+        ["gather", 0, ["unwinds", 0], ["step", 2]],
+        ["reserve", 0, ["unwinds", 0]],
+    ]
+    races = (
+        [way, 0, *chance.sample([["step", 1], chance.choice(losers)], 2)]
+        for way in chance.choices([*RACES, *RACES, "first"], k=3)
+    )
+    plain = [["series", 0, ["step", 1], STEP], ["series", 0, ["gather", 0, ["step", 1]], STEP]]
+    branches = [*(["series", 0, race, STEP] for race in races), *chance.sample(plain, chance.randrange(2))]
+    return ["gather", 0, *chance.sample(branches, len(branches))]
 
 
 async def pay(name: str, seconds: int) -> str:
@@ -82,6 +105,16 @@ async def pay_tidily(name: str, seconds: int, way: str) -> str:
         if way == "raises":
             raise ConnectionError from None
         raise
+
+
+async def pay_twice(ctx: Context, name: str, seconds: int) -> None:
+    await ctx.step(f"{name} first", pay, f"{name} first", seconds)
+    await ctx.step(f"{name} second", pay, f"{name} second", 5)
+
+
+async def unwind_slowly() -> None:
+    """Take some rounds of the event loop after a cancel, and no time."""
+    await asyncio.gather(asyncio.gather(asyncio.sleep(5)))  # sleeps: by virtual time
 
 
 async def fail(seconds: float = 0) -> None:
@@ -115,6 +148,10 @@ async def play(ctx: Context, plan: Plan, name: str) -> Any:
                 return [[await each for each in inner], await branch]
             finally:
                 branch.cancel()
+        case "unwinds":
+            await ctx.step(name, unwind_slowly)
+        case "outer":
+            await ctx.step(name, pay_twice, ctx, name, seconds)
         case "progress":
             await ctx.progress(1)
         case "key":
@@ -153,6 +190,15 @@ async def play(ctx: Context, plan: Plan, name: str) -> Any:
                     group.create_task(ctx.step(name, fail, seconds / 2))
                     for each in inner:
                         group.create_task(each)
+        case "anyio_race":
+
+            async def enter(branch: Any) -> None:
+                await branch
+                branches.cancel_scope.cancel()
+
+            async with anyio.create_task_group() as branches:
+                for each in inner:
+                    branches.start_soon(enter, each)
         case "race":
             tasks = [*map(asyncio.create_task, inner)]
             try:
@@ -204,7 +250,13 @@ PLANS = [
         for limit in (*LIMITS, "group")
         for rest in ([], [["delay", 0]])
     ),
+    *(
+        ["gather", 0, *(["series", 0, [race, 0, each, ["outer", 1]], STEP] for each in winners)]
+        for race in (*RACES, "first")
+        for winners in itertools.permutations([["step", 1], ["series", 0, STEP, STEP, ["step", 1]]])
+    ),
     *(draw(random.Random(seed)) for seed in range(SEEDS)),
+    *(draw_races(random.Random(seed)) for seed in range(SEEDS // 2)),
 ]
 
 

@@ -4,11 +4,15 @@ A later start calls no function, so the cancel would pass at once and overtake t
 cleanup has begun, and another one has the turn of its end. Without the second, the cancel waits for all stored events.
 Before a result or failure, the first entry says that the function has caught the cancel, or was shielded from it. A
 later start drops the cancel, too.
+
+In a turn of several results each cancel counts as slow. A function may take a few rounds of the event loop to end, and
+these would decide which branch goes on first.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -17,13 +21,17 @@ from flowfabric.contract.payloads import Payload
 from flowfabric.contract.step import NOTE, StepDone
 from flowfabric.deadlines import cancels_of, is_in_cancelled_scope, shield_from_scopes
 from flowfabric.worker.journal import StoredJournal
+from flowfabric.worker.replay.first import is_in_branch
 from flowfabric.worker.replay.turns import NEW, just_before, stored_turn
+from flowfabric.worker.replay.writes import Write
 from flowfabric.worker.step_records import names_of_cleanup
 
 if TYPE_CHECKING:
     from flowfabric.worker.steps import Steps
 
 _AS_USUAL: Final = nullcontext()
+ENTRIES_MAX: Final = 2_000
+"""A journal with more gets no entries for quick cancels: they must not fill it."""
 
 
 class Cleanups:
@@ -35,10 +43,17 @@ class Cleanups:
         """By the names of their first entries."""
         self.cancels_before: Final[dict[str, int]] = {}
         """By step: the cancels that its task had when its function began."""
+        self._is_turn_shared: bool = False
+
+    def begin_turn(self, batch: Sequence[Write]) -> None:
+        """Note the entries that reach the handler now."""
+        if self._steps.tasks:
+            outcomes = [step.outcome for step, _ in batch if step and step.name not in self._steps.inner]
+            self._is_turn_shared = len(outcomes) > 1 and "failed" not in outcomes
 
     def look(self) -> None:
         """Note the functions that have not ended of their cancel, now that the handler has acted on an event."""
-        steps = self._steps
+        steps, self._is_turn_shared = self._steps, False
         for name in [name for name, task in steps.tasks.items() if task.cancelling()]:
             is_cancelled = steps.tasks[name].cancelling() > self.cancels_before.get(name, 0)
             may_race = steps.run.open_branches or steps.sequencer.has_timers
@@ -53,9 +68,14 @@ class Cleanups:
         """Wait for the turn of a step whose function has ended of a cancel, if that took time."""
         steps = self._steps
         begun, ended = names_of_cleanup(steps.name_next_cancel(name))
-        if begun in self._slow and steps.is_given_up_by(error) and steps.journal.kept is not None:
+        if not steps.is_given_up_by(error) or (kept := steps.journal.kept) is None:
+            return
+        has_room = len(kept.steps) + 2 * len(self._slow) < ENTRIES_MAX
+        if self._is_turn_shared and has_room and not (name in steps.inner or is_in_branch()):
+            self._begin(name, error)
+        if begun in self._slow:
             steps.failures.keep_later(error, ended, partial(_note, ended))
-            stored = steps.failures.save(steps.journal.kept)
+            stored = steps.failures.save(kept)
             if stored is not None and not steps.journal.had(ended):
                 await self._wait(stored, is_cancelled=True)
 

@@ -6,7 +6,6 @@ One task does both, so no event overtakes another. The package's docstring has t
 from __future__ import annotations
 
 import asyncio
-import heapq
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
@@ -30,6 +29,7 @@ from flowfabric.worker.replay.turns import (
     Expectation,
     Turn,
     Waiter,
+    Waiters,
     expect_steps,
     find_patience_s,
     just_before,
@@ -68,8 +68,7 @@ class Sequencer:
         self._expected: OrderedDict[str | TimerId, Expectation] = OrderedDict()
         """Stored events that the handler has not requested, in order."""
         self._has_arrivals: bool = False
-        self._waiters: list[Waiter] = []
-        """A heap."""
+        self._waiters: Waiters = Waiters()
         self._tickets: count[int] = count()
         self._holds: int = 0
         self._is_sequential: bool = True
@@ -144,7 +143,7 @@ class Sequencer:
         self._own_request = name if is_own else self._own_request
         if turn is NEW:
             return self._is_loaded and not self._is_replaying
-        if not is_own or not self._last_was_own or self._calls or self._next_waiter() is not None:
+        if not is_own or not self._last_was_own or self._calls or self._waiters.first() is not None:
             return False
         if self._run.open_branches:  # they ran until this event came, and may take names or read a queue
             return False
@@ -173,7 +172,7 @@ class Sequencer:
         """Wait until the events stored before an entry have had their turns; all, if the entry is not stored."""
         await self.load()
         entry = self._expected.get(name)
-        is_next = next(iter(self._expected), None) == name and self._next_waiter() is None
+        is_next = next(iter(self._expected), None) == name and self._waiters.first() is None
         if self._is_replaying and not is_next and not self.is_ending:
             self._is_sequential = False
             turn = NEW if entry is None else just_before(entry.turn)
@@ -385,12 +384,7 @@ class Sequencer:
 
     @property
     def _is_replaying(self) -> bool:
-        return bool(self._expected) or self._has_arrivals or self._next_waiter() is not None
-
-    def _next_waiter(self) -> Waiter | None:
-        while self._waiters and self._waiters[0].released.done():  # it was cancelled
-            heapq.heappop(self._waiters)
-        return self._waiters[0] if self._waiters else None
+        return bool(self._expected) or self._has_arrivals or self._waiters.first() is not None
 
     def _enqueue(
         self, turn: Turn, number: int, name: str, *, is_own: bool, is_call: bool
@@ -398,7 +392,7 @@ class Sequencer:
         waiter = Waiter(
             turn, number, next(self._tickets), name, self._run.loop.create_future(), is_own, is_call
         )
-        heapq.heappush(self._waiters, waiter)
+        self._waiters.push(waiter)
         self._rounds = self._rounds_max  # more requests may follow this one
         self._wake()
         return waiter.released
@@ -413,7 +407,7 @@ class Sequencer:
     def _has_turns(self) -> bool:
         while self._due and not self._due[0].is_set:
             self._due.popleft()
-        return bool(self._unstored or self._due) or self._next_waiter() is not None
+        return bool(self._unstored or self._due) or self._waiters.first() is not None
 
     def _wake(self) -> None:
         if self._woken is not None and not self._woken.done():
@@ -443,7 +437,7 @@ class Sequencer:
         """Release the waiters of the lowest turn, unless something has to come before."""
         await self._let_handler_run()
         await self._end_calls()
-        waiter = self._next_waiter()
+        waiter = self._waiters.first()
         if self._unstored or not self._has_turns:
             return
         if self._holds:
@@ -460,7 +454,7 @@ class Sequencer:
             self._idle_s += self._run.loop.time() - began
             if is_woken:
                 return
-        released = self._pop_turn(turn)
+        released = self._waiters.pop_turn(turn)
         # The handler may have skipped some meanwhile.
         missing = {name: each for name in missing if (each := self._expected.pop(name, None)) is not None}
         is_new = turn is NEW or self.has_new  # a new step waits while other branches get their stored events
@@ -479,27 +473,16 @@ class Sequencer:
             each.released.set_result(None)
         if not self._is_sequential:
             self._let_handler_run()
-        if self._run.own_task is None and self._next_waiter() is not None:
+        if self._run.own_task is None and self._waiters.first() is not None:
             await asyncio.sleep(THREADS_ACT_WITHIN_S)
-
-    def _pop_turn(self, turn: Turn) -> list[Waiter]:
-        """Take the waiters of a turn. Consecutive ends of calls share one, so that their results are read together."""
-        found: list[Waiter] = []
-        only_calls = True
-        while (waiter := self._next_waiter()) is not None:
-            only_calls = only_calls and waiter.is_call
-            if waiter.turn != turn and not (found and only_calls):
-                break
-            found.append(heapq.heappop(self._waiters))
-        return found
 
     async def _give_late_turns(self) -> None:
         """Release stored events that were skipped and are requested now. Later starts have them first, too."""
-        while not self._expected and (waiter := self._next_waiter()) and waiter.turn[0] == 0:
+        while not self._expected and (waiter := self._waiters.first()) and waiter.turn[0] == 0:
             if self._holds:
                 await self._is_woken_within(None)
                 continue
-            release([each.released for each in self._pop_turn(waiter.turn)])
+            release([each.released for each in self._waiters.pop_turn(waiter.turn)])
             await self._let_handler_run()
             await self._end_calls()
 
@@ -535,6 +518,7 @@ class Sequencer:
             await self._give_late_turns()
         if self._steps.running > len(stored):  # the next turn may follow at once
             self._let_handler_run()
+        self._steps.cleanups.begin_turn(batch)
         self._batch = []
         release([waiter for _, waiter in batch])  # after an error they have it
         for _ in range(ENDING_ROUNDS):

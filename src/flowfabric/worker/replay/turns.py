@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
 import sys
 from bisect import bisect_right
 from collections.abc import Mapping
@@ -59,6 +60,31 @@ class Waiter(NamedTuple):
     released: asyncio.Future[None]
     is_own: bool
     is_call: bool
+
+
+class Waiters(list[Waiter]):
+    """A heap of requests. Cancelled ones leave it when they come to its top."""
+
+    def push(self, waiter: Waiter) -> None:
+        """Add a request."""
+        heapq.heappush(self, waiter)
+
+    def first(self) -> Waiter | None:
+        """Return the request with the lowest turn."""
+        while self and self[0].released.done():
+            heapq.heappop(self)
+        return self[0] if self else None
+
+    def pop_turn(self, turn: Turn) -> list[Waiter]:
+        """Take the waiters of a turn. Consecutive ends of calls share one, so that their results are read together."""
+        found: list[Waiter] = []
+        only_calls = True
+        while (waiter := self.first()) is not None:
+            only_calls = only_calls and waiter.is_call
+            if waiter.turn != turn and not (found and only_calls):
+                break
+            found.append(heapq.heappop(self))
+        return found
 
 
 class Expectation(NamedTuple):
