@@ -70,7 +70,8 @@ def draw(chance: random.Random, depth: int = 0, *, is_in_scope: bool = False) ->
 
 def draw_races(chance: random.Random) -> Plan:
     """Return branches whose races are decided in one turn, with losers of all kinds."""
-    losers = [[way, 2] for way in ("unwinds", "unwinds", "step", "nap", "tidy", "outer")]
+    losers = [[way, 2] for way in ("unwinds", "unwinds", "step", "nap", "tidy", "outer", "wait", "inbox")]
+    losers += [[way, seconds] for way in ("call", "map", "tries", "idle") for seconds in (0, 1, 2)]
     losers += [
         ["outer", 1],
         ["step", 1],
@@ -148,6 +149,19 @@ async def play(ctx: Context, plan: Plan, name: str) -> Any:
                 return [[await each for each in inner], await branch]
             finally:
                 branch.cancel()
+        case "wait":
+            await ctx.wait_for_signal(name)
+        case "inbox":
+            await ctx.inbox(name).get()
+        case "call":
+            await ctx.call(naps.using(name=name), seconds)
+        case "map":
+            await ctx.map(naps.using(name=name), [seconds])
+        case "tries":
+            with suppress(StepFailed):
+                await ctx.using(retries=1, backoff=3, timeout=4).step(name, fail, seconds)
+        case "idle":
+            await asyncio.sleep(seconds)  # sleeps: by virtual time
         case "unwinds":
             await ctx.step(name, unwind_slowly)
         case "outer":
@@ -209,6 +223,11 @@ async def play(ctx: Context, plan: Plan, name: str) -> Any:
                     each.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
     return name
+
+
+@app.task
+async def naps(ctx: Context, seconds: int) -> None:
+    await ctx.sleep("nap", seconds)
 
 
 @app.task(budget="tokens")

@@ -48,8 +48,7 @@ class Cleanups:
     def begin_turn(self, batch: Sequence[Write]) -> None:
         """Note the entries that reach the handler now."""
         if self._steps.tasks:
-            outcomes = [step.outcome for step, _ in batch if step and step.name not in self._steps.inner]
-            self._is_turn_shared = len(outcomes) > 1 and "failed" not in outcomes
+            self._is_turn_shared = sum(step.name not in self._steps.inner for step, _ in batch if step) > 1
 
     def look(self) -> None:
         """Note the functions that have not ended of their cancel, now that the handler has acted on an event."""
