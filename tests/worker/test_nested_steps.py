@@ -180,6 +180,31 @@ async def test_an_inner_step_of_an_earlier_release_is_found(ff: Lab) -> None:
 
 
 @app.task
+async def numbered_beside(ctx: Context) -> list[str]:
+    async def beside() -> str:
+        return await ctx.step(ctx.unique_name("turn"), note, "beside")
+
+    async def outer() -> str:
+        return await ctx.step(ctx.unique_name("turn"), note, "inside")
+
+    await ctx.step("deed", note, "deed")
+    await ctx.undo("deed", note, "undone")
+    branch = asyncio.create_task(beside())
+    if ctx.attempt == 0:
+        await branch
+        raise PermanentError("not yet")
+    return [await ctx.step("outer", outer), await branch]
+
+
+async def test_an_inner_step_takes_no_number_that_a_branch_has_yet_to_request(ff: Lab) -> None:
+    run = ff.client.run((await ff.submit(numbered_beside)).id)
+    await ff.advance(minutes=2)
+    await run.rerun()
+    await ff.advance(minutes=2)
+    assert await run.result() == ["inside", "beside"]
+
+
+@app.task
 async def outer_tries(ctx: Context, backoff: str, how: str) -> list[str]:
     async def outer() -> list[str]:
         paid = ctx.step(ctx.unique_name("pay"), note, "pay", 5)

@@ -159,11 +159,14 @@ def unique_name(steps: Steps, name: str) -> str:
             found = steps.calls.take(name)
         return found
     number = scope.counts[name] = scope.counts.get(name, 0) + 1
-    if kept is not None and _is_unscoped(kept, steps.calls.next_free(name)):
+    own = with_number(f"{name} in {short_name(steps.failures.step_of(scope.name))}", number)
+    if (
+        kept is not None
+        and name_inside(own) not in kept.steps
+        and _is_unscoped(kept, steps.calls.next_free(name))
+    ):
         return steps.calls.take(name)
-    return f"{name} in {short_name(steps.failures.step_of(scope.name))}" + (
-        f" ({number})" if number > 1 else ""
-    )
+    return own
 
 
 def watch_number(steps: Steps, plain: str, name: str) -> None:
@@ -188,7 +191,8 @@ def watch_number(steps: Steps, plain: str, name: str) -> None:
 
 def _is_unscoped(kept: StoredJournal, name: str) -> bool:
     """Say whether a release that numbered all names together has stored this one inside of the unfinished step."""
-    if name not in kept.steps or name in kept.after_failures:
+    # Behind undone work, new steps begin before the stored ones of other branches have been requested.
+    if name not in kept.steps or name in kept.after_failures or kept.repeated:
         return False
     return not any(name_inside(each) in kept.steps for each in kept.steps)
 
