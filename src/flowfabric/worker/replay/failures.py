@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Final
@@ -61,6 +61,8 @@ class Failures:
         """Done when the last one is stored."""
         self._open: dict[object, _OpenFailure] = {}
         """By keys that stand for them in the context of a task, where the task itself would be a cycle."""
+        self._by_creator: dict[asyncio.Task[Any] | None, list[object]] = {}
+        """These keys, by the tasks that have started the failed branches."""
         self._replayed: dict[str, int] = {}
         """By the names of stored failures that the handler got again: the number of causes before."""
         self._cancels: dict[str, influence.Names] = {}
@@ -96,12 +98,14 @@ class Failures:
         self.detours.fork(name)
         if self._journal.had(name):
             self._replayed[name] = len(self._sequencer.causes) + len(self._unsaved)
-        self._open[key := object()] = _OpenFailure(name, asyncio.current_task())
+        self._open[key := object()] = _OpenFailure(name, task := asyncio.current_task())
+        if task is not None and self._run.branches and (creator := self._run.branches.get(task)) is not None:
+            self._by_creator.setdefault(creator, []).append(key)
         _KNOWN.set((*(each for each in _KNOWN.get() if each in self._open), key))
         influence.add(name)
 
     def go_on(self) -> None:
-        """Note that the current task gets a result. A step that it begins at once answers no other task."""
+        """Note that the current task gets a result. A step that it begins at once answers only its branches."""
         shares_turn, self._going_on = self._going_on is not None, asyncio.current_task(self._run.loop)
         if not is_in_step():
             self._influence.pass_on(self._going_on, influence.OWN.get(), shares_turn=shares_turn)
@@ -124,11 +128,14 @@ class Failures:
         """Return the keys of the failures of ended branches that the current task may have read."""
         task = asyncio.current_task()
         is_own = task is self._run.own_task
-        if task is self._going_on and not is_own:
-            return []
+        found: Mapping[object, _OpenFailure] = self._open
+        if task is self._going_on and not is_own:  # it may have awaited a finished branch of its own
+            found = {key: found[key] for key in self._by_creator.pop(task, ()) if key in found}
+            if found:
+                self._by_creator[task] = [*found]
         return [
             key
-            for key, each in self._open.items()
+            for key, each in found.items()
             if (is_own or is_retrieved(each.task)) and (each.task is None or each.task.done())
         ]
 
