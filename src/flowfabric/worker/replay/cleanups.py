@@ -47,8 +47,8 @@ class Cleanups:
 
     def begin_turn(self, batch: Sequence[Write]) -> None:
         """Note the entries that reach the handler now."""
-        if self._steps.tasks:
-            self._is_turn_shared = sum(step.name not in self._steps.inner for step, _ in batch if step) > 1
+        inner = self._steps.inner
+        self._is_turn_shared = len(batch) > 1 and sum(step.name not in inner for step, _ in batch if step) > 1
 
     def look(self) -> None:
         """Note the functions that have not ended of their cancel, now that the handler has acted on an event."""
