@@ -30,7 +30,7 @@ CALLBACKS_AT_ONCE_MAX = 100_000
 """More callbacks than this between two timers are a busy loop, ..."""
 TIMERS_MAX, TIMERS_WITHIN_S = 20_000, 10
 """... and so are more timers than this within so many seconds."""
-SPIN_CALLBACKS, SPINS_MAX = 5_000, 40
+SPIN_CALLBACKS, SPINS_MAX = 5_000, 400
 """A cancelled scope of AnyIO polls while a branch cleans up. Time goes on after so many callbacks, and so often."""
 PROCESS: contextvars.ContextVar[Process | None] = contextvars.ContextVar("process", default=None)
 
