@@ -395,6 +395,12 @@ def _is_of_newer_code(history: History, note: Any) -> bool:
     return all(each.version != note.version for each in starts)
 
 
+def _is_of_no_work(history: History, note: Any) -> bool:
+    """Whether only an undoing's replay has made a promise, for a step that never began."""
+    begun = ((each.run, each.name) for each in history.notes["begin"])
+    return note.is_past and note.name.startswith("step") and (note.run, note.name) not in begun
+
+
 def _find_due(history: History) -> dict[str, list[str]]:
     """Name the finished steps of each run whose registrations began before a report of their start, as of a pause."""
     reports = history.called(
@@ -419,7 +425,7 @@ def check_undoing(outcome: Outcome, history: History) -> None:
     past = {(note.run, note.start) for note in history.notes["start"] if note.is_past}
     for event in ("promising", "promised", "undone"):
         for note in history.notes[event]:
-            if event == "promised" and _is_of_newer_code(history, note):
+            if event == "promised" and (_is_of_newer_code(history, note) or _is_of_no_work(history, note)):
                 continue
             if note.name not in names[note.run][event]:
                 is_replayed = event != "undone" and (note.run, note.start) in past  # in no order of time
