@@ -464,9 +464,11 @@ def check_errors(outcome: Outcome, history: History) -> None:
 
 
 def _has_other_numbers(outcome: Outcome, history: History, run: str) -> bool:
-    """Whether a numbered step may get the name of one that a time limit has cut off."""
+    """Whether a numbered step may get the name of one that a time limit has cut off, or a limit has moved."""
     lines = "".join(line for line in history.warnings if run in line)
-    is_warned = "was undone, and is not done again" in lines
+    is_warned = (
+        "was undone, and is not done again" in lines or "Time limits are numbered by function" in lines
+    )
     return (
         is_warned
         or ("got its number" in lines and outcome.was_rerun(run))
