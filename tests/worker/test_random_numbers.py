@@ -113,6 +113,10 @@ async def pay_twice(ctx: Context, name: str, seconds: int) -> None:
     await ctx.step(f"{name} second", pay, f"{name} second", 5)
 
 
+async def pay_inside(ctx: Context, name: str, seconds: int) -> None:
+    await ctx.step(name, pay, name, seconds)
+
+
 async def unwind_slowly() -> None:
     """Take some rounds of the event loop after a cancel, and no time."""
     await asyncio.gather(asyncio.gather(asyncio.sleep(5)))  # sleeps: by virtual time
@@ -149,6 +153,8 @@ async def play(ctx: Context, plan: Plan, name: str) -> Any:
                 return [[await each for each in inner], await branch]
             finally:
                 branch.cancel()
+        case "wraps":
+            await ctx.step(name, pay_inside, ctx, f"{name} inside", seconds)
         case "wait":
             await ctx.wait_for_signal(name)
         case "inbox":
@@ -273,6 +279,19 @@ PLANS = [
         ["gather", 0, *(["series", 0, [race, 0, each, ["outer", 1]], STEP] for each in winners)]
         for race in (*RACES, "first")
         for winners in itertools.permutations([["step", 1], ["series", 0, STEP, STEP, ["step", 1]]])
+    ),
+    *(
+        ["gather", 0, *(["series", 0, each, STEP] for each in branches)]
+        for branches in (
+            [
+                ["race", 0, ["group", 2, ["call", 2]], ["wraps", 1]],
+                ["group", 2, ["first", 0, ["unwinds", 2], ["step", 2]]],
+            ],
+            *(
+                [["race", 0, ["reserve", 0, ["step", 1]], each] for each in losers]
+                for losers in itertools.permutations([["unwinds", 2], ["step", 2]])
+            ),
+        )
     ),
     *(draw(random.Random(seed)) for seed in range(SEEDS)),
     *(draw_races(random.Random(seed)) for seed in range(SEEDS // 2)),

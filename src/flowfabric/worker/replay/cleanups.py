@@ -21,7 +21,7 @@ from flowfabric.contract.payloads import Payload
 from flowfabric.contract.step import NOTE, StepDone
 from flowfabric.deadlines import cancels_of, is_in_cancelled_scope, shield_from_scopes
 from flowfabric.worker.journal import StoredJournal
-from flowfabric.worker.replay.first import is_in_branch
+from flowfabric.worker.replay.first import is_cancelled_by_choice
 from flowfabric.worker.replay.turns import NEW, just_before, stored_turn
 from flowfabric.worker.replay.writes import Write
 from flowfabric.worker.step_records import names_of_cleanup
@@ -46,13 +46,13 @@ class Cleanups:
         self._is_turn_shared: bool = False
 
     def begin_turn(self, batch: Sequence[Write]) -> None:
-        """Note the entries that reach the handler now."""
+        """Note the entries that reach the handler now. Their turn lasts until the next one, through instant calls."""
         inner = self._steps.inner
         self._is_turn_shared = len(batch) > 1 and sum(step.name not in inner for step, _ in batch if step) > 1
 
     def look(self) -> None:
         """Note the functions that have not ended of their cancel, now that the handler has acted on an event."""
-        steps, self._is_turn_shared = self._steps, False
+        steps = self._steps
         for name in [name for name, task in steps.tasks.items() if task.cancelling()]:
             is_cancelled = steps.tasks[name].cancelling() > self.cancels_before.get(name, 0)
             may_race = steps.run.open_branches or steps.sequencer.has_timers
@@ -70,7 +70,7 @@ class Cleanups:
         if not steps.is_given_up_by(error) or (kept := steps.journal.kept) is None:
             return
         has_room = len(kept.steps) + 2 * len(self._slow) < ENTRIES_MAX
-        if self._is_turn_shared and has_room and not (name in steps.inner or is_in_branch()):
+        if self._is_turn_shared and has_room and not (name in steps.inner or is_cancelled_by_choice()):
             self._begin(name, error)
         if begun in self._slow:
             steps.failures.keep_later(error, ended, partial(_note, ended))

@@ -52,6 +52,7 @@ class _Race:
         """The winner of an earlier start."""
         self.winner: str | None = None
         self.is_decided: Final = asyncio.Event()
+        self.has_cancelled: bool = False
         self.begun: int = 0
         self.tasks: dict[str, asyncio.Task[Any]] = {}
         self._owner: Final = asyncio.current_task()
@@ -80,7 +81,7 @@ class _Race:
                 # A cancel of the whole race has reached all branches, and a second one would cut their cleanups off.
                 for other, task in self.tasks.items():
                     if other != label and cancels_of(self._owner) <= self._cancels:
-                        task.cancel()
+                        self.has_cancelled |= task.cancel()
                 self.is_decided.set()
 
     @block
@@ -136,6 +137,11 @@ async def _join(tasks: Iterable[asyncio.Task[Any]]) -> None:
 def is_in_branch() -> bool:
     """Say whether the current task belongs to a branch of `ctx.first`."""
     return bool(_BRANCHES.get())
+
+
+def is_cancelled_by_choice() -> bool:
+    """Say whether a `ctx.first` has cancelled the current task for its winner. The choice has a turn of its own."""
+    return any(race.has_cancelled for race, _ in _BRANCHES.get())
 
 
 def has_lost() -> bool:
