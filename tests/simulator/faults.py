@@ -221,7 +221,6 @@ async def slow_store(cluster: Cluster, chance: random.Random, seconds: float) ->
 async def stalled_statements(cluster: Cluster, chance: random.Random, seconds: float) -> None:
     """Hold single statements or their answers back, as locks do. Others of the same process overtake them."""
     share, stall_s = chance.choice([(0.2, 0.02), (0.03, 0.3), (0.01, 3)])
-    History.current.stall_s = max(History.current.stall_s, stall_s)
     with History.current.during("slow_store"):
         await _set_for(seconds, cluster.store, stalled=share, stall_s=stall_s)
         await pause(stall_s)

@@ -75,8 +75,8 @@ class History(logging.Handler):
         self.faults: list[Fault] = []
         self.silenced: set[str] = set()
         """The processes that were killed, frozen or cut off."""
-        self.stall_s = 0.0
-        """The longest stall of a statement. A decision's time may be that much before its commit."""
+        self.stalls: list[tuple[float, float]] = []
+        """The beginning and the end of each stall of a statement."""
         self.lines: list[tuple[float, str]] = []
         self.warnings: list[str] = []
         self.violations: list[dict[str, Any]] = []
@@ -133,6 +133,10 @@ class History(logging.Handler):
         return any(
             fault.name in names and fault.ended >= since and fault.began <= until for fault in self.faults
         )
+
+    def longest_stall_s(self, since: float, until: float) -> float:
+        """Return by how much the time of a decision may be before its commit, from `since` to `until`."""
+        return max((end - began for began, end in self.stalls if end >= since and began <= until), default=0)
 
     def emit(self, record: logging.LogRecord) -> None:
         line = f"{PROCESS.get()} {record.levelname} {_FIELDS.sub(_sort, record.getMessage())[:3_000]}"

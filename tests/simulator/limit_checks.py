@@ -139,9 +139,10 @@ def check_rates(outcome: Outcome, history: History) -> None:
         is_first = note.start == 1 and (note.epoch == 1 or (note.attempt == 0 and not is_later))
         if note.kind == "rated" or (note.kind == "run_rated" and is_first):
             starts[note.kind, note.namespace].append((leased_at, note.t, note.run))
-    window_s = tasks.RATE_WINDOW_S - 0.01 - history.stall_s
     for (kind, _), spans in starts.items():
         for began, _, _ in spans:
+            stall_s = history.longest_stall_s(began, began + tasks.RATE_WINDOW_S)
+            window_s = tasks.RATE_WINDOW_S - 0.01 - stall_s
             inside = [each for each in spans if began <= each[0] and each[1] < began + window_s]
             if len(inside) > tasks.RATE:
                 history.violate(f"more start than a rate allows: {kind}", inside)

@@ -24,6 +24,7 @@ from typing import Any, ClassVar
 
 from flowfabric.chance import CHANCE
 from flowfabric.virtual_time import VirtualLoop
+from flowfabric.worker.replay.sequencer import Sequencer
 
 EPOCH_S = 1_700_000_000.0
 CALLBACKS_AT_ONCE_MAX = 100_000
@@ -270,6 +271,7 @@ class Loop(VirtualLoop):
             and timers
             and self._spins < SPINS_MAX
             and any(map(_is_of_scope, ready))
+            and not any(map(_is_of_turn, ready))
         ):
             self._now, self._at_once, self._spins = max(self._now, timers[0][0]), 0, self._spins + 1
         if self._at_once > CALLBACKS_AT_ONCE_MAX:
@@ -296,6 +298,11 @@ class Loop(VirtualLoop):
                 handle.context.run(handle.callback, *handle.args)
             except (Exception, asyncio.CancelledError) as error:
                 self.call_exception_handler({"message": "Exception in callback", "exception": error})
+
+
+def _is_of_turn(handle: Any) -> bool:
+    """Whether a worker counts the rounds before a turn. If that never ends, the worker spins, and not the scope."""
+    return getattr(handle.callback, "__func__", None) is Sequencer._count_down
 
 
 def _is_of_scope(handle: Any) -> bool:

@@ -114,7 +114,7 @@ def check_changes(outcome: Outcome, history: History) -> None:
         for _, change in note.changes:
             names[change.execution_id].append(change.name.value)
         read_until = max((outcome.seconds(change.at_ms) for _, change in note.changes), default=0)
-        read_until -= 0.01 + history.stall_s
+        read_until -= 0.01 + history.longest_stall_s(read_until, note.t)
         is_prompt = _is_prompt(history, note.began, note.began) and _is_prompt(
             history, note.t - LATE_S, note.t
         )

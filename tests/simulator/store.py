@@ -24,6 +24,7 @@ from flowfabric.backends.sqlite.wal import REFUSE_BYTES
 from flowfabric.backends.sqlite.writer import Writer
 from flowfabric.contract.errors import OutcomeUnknown, ResourceExhausted, Unavailable
 from tests.simulator.commits import WatchedLedger
+from tests.simulator.history import History
 from tests.simulator.loop import EPOCH_S, PROCESS, Loop, Process, now
 from tests.simulator.losses import note_losses
 from tests.simulator.records import Records
@@ -158,7 +159,9 @@ class _Writer(Writer):
     async def _stall(self) -> None:
         store = self._store
         if self._has_faults and store.stalled and store.random.random() < store.stalled:
-            await _wait(store.stall_s * store.random.random())
+            seconds = store.stall_s * store.random.random()
+            History.current.stalls.append((now(), now() + seconds))
+            await _wait(seconds)
 
     def post(self, run: Any) -> None:
         with suppress(ResourceExhausted):  # only the simulated SQLite refuses like that

@@ -53,9 +53,8 @@ def check_warnings(outcome: Outcome, history: History) -> None:
             for each in ("holds", "limits", "drops_a_failure", "tidies", "fails")
         )
         if "got its number after" in found[1]:
-            is_racy = (
-                may_detour or outcome.has_forgotten_timers(found[2]) or _shares_a_turn(history, found[2])
-            )
+            is_racy = may_detour or outcome.has_forgotten_timers(found[2])
+            is_racy = is_racy or _follows_a_shared_turn(history, found[2], found[1].split("'")[1])
         if "Time limits are numbered by function" in found[1]:
             is_racy = history.counts[found[2], "note fails"]
         if not (is_idle or is_limited or is_left or is_racy) and not _is_left_by_gather(
@@ -74,13 +73,15 @@ def _is_beside_a_rerun(outcome: Outcome, run: str) -> bool:
     )
 
 
-def _shares_a_turn(history: History, run: str) -> bool:
-    """Whether a failure was stored with a result. Either may have woken a branch that went on then."""
-    stores = (each for each in history.requested("step.store") if each.execution_id == run)
-    return any(
-        {"failed", "done"} <= {step.outcome for step in each.steps if step.payload.content_type != NOTE}
-        for each in stores
-    )
+def _follows_a_shared_turn(history: History, run: str, name: str) -> bool:
+    """Whether a step was first stored after a failure and a result of one turn. Either may have woken its branch."""
+    shared = set()
+    for each in (each for each in history.requested("step.store") if each.execution_id == run):
+        if any(step.name == name for step in each.steps):
+            return each.fence.attempt_id in shared
+        if {"failed", "done"} <= {step.outcome for step in each.steps if step.payload.content_type != NOTE}:
+            shared.add(each.fence.attempt_id)
+    return False
 
 
 def _is_left_by_gather(history: History, run: str, warning: str) -> bool:
