@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import uuid
 
 import pytest
@@ -147,3 +148,22 @@ async def gives_up(ctx: Context) -> None:
 async def test_a_branch_that_is_cancelled_before_its_step_gets_no_warning(ff, caplog) -> None:
     await (await ff.submit(gives_up)).result()
     assert not paid and not caplog.messages
+
+
+@app.task
+async def returns_meanwhile(ctx: Context, rounds: int) -> None:
+    async def branch() -> None:
+        await ctx.undo("pay", refund, [])
+        await ctx.step("pay", pay, "a")
+
+    await ctx.step("first", int)
+    task = asyncio.create_task(branch())
+    for _ in range(rounds):
+        await asyncio.sleep(0)
+    task.cancel()
+
+
+@pytest.mark.parametrize("rounds", range(1, 5))
+async def test_nor_does_one_whose_cancel_arrives_after_the_return(ff, caplog, rounds: int) -> None:
+    await (await ff.submit(returns_meanwhile, rounds)).result()
+    assert not any("names no step" in line for line in caplog.messages)
