@@ -191,3 +191,21 @@ async def test_a_later_undoing_knows_the_former_name(ff, count, is_step_stored, 
     await ff.backend.lane.set_state(LaneSetState(lane="default", state=LaneState.ACTIVE))
     await ff.advance(minutes=1)
     assert (len(first), undone()) == (count, first * has_begun)
+
+
+@app.task
+async def deployed_meanwhile(ctx: Context, count: int, is_step_stored: bool) -> None:
+    await ctx.undo("deploy", broken.add, "deployed")
+    await ctx.step("deploy", int)
+    await renamed.function(ctx, count, is_step_stored)
+
+
+@pytest.mark.parametrize("is_step_stored", [False, True])
+@pytest.mark.parametrize("count", [1, 2])
+async def test_a_later_start_of_an_undoing_knows_the_former_name(ff, count, is_step_stored) -> None:
+    run = ff.client.run((await ff.submit(deployed_meanwhile, count, is_step_stored)).id)
+    ff.crash_at("undo deploy")
+    await run.cancel()
+    await ff.advance(minutes=5)
+    assert undone() == [f"release flight {number}" for number in reversed(range(count))]
+    assert (await run.describe()).undoing.public_state.value == "completed"
