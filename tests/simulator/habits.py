@@ -37,7 +37,12 @@ class Habits(Primitives):
 
         async def branch(each: Item) -> None:
             async with room:
-                values.append(await self.do(each))
+                try:
+                    values.append(await self.do(each))
+                except StepFailed:
+                    if room._waiters:  # the next branch begins after the failure
+                        self.note("holds")
+                    raise
 
         try:
             await asyncio.gather(*map(branch, item["items"]))
