@@ -17,7 +17,7 @@ from typing import Any
 import anyio
 import pytest
 
-from flowfabric import App, BudgetExhausted, Context, StepFailed
+from flowfabric import App, BudgetExhausted, Context, StepFailed, distinct
 
 SEEDS = int(os.environ.get("FLOWFABRIC_NUMBER_SEEDS", "60"))
 LEAVES = (
@@ -71,7 +71,7 @@ def draw(chance: random.Random, depth: int = 0, *, is_in_scope: bool = False) ->
 def draw_races(chance: random.Random) -> Plan:
     """Return branches whose races are decided in one turn, with losers of all kinds."""
     losers = [[way, 2] for way in ("unwinds", "unwinds", "step", "nap", "tidy", "outer", "wait", "inbox")]
-    losers += [[way, seconds] for way in ("call", "map", "tries", "idle") for seconds in (0, 1, 2)]
+    losers += [[way, seconds] for way in ("call", "map", "tries", "idle", "links") for seconds in (0, 1, 2)]
     losers += [
         ["outer", 1],
         ["step", 1],
@@ -157,6 +157,12 @@ async def play(ctx: Context, plan: Plan, name: str) -> Any:
             await ctx.step(name, pay_inside, ctx, f"{name} inside", seconds)
         case "wait":
             await ctx.wait_for_signal(name)
+        case "links":
+
+            async def tell(person: str, _: str) -> None:
+                await pay_tidily(f"{name} {person}", 1, "tidy") if seconds > 1 else await pay(name, seconds)
+
+            await ctx.wait_for_signal(name, signers=distinct(1, people=["anna"], tell=tell))
         case "inbox":
             await ctx.inbox(name).get()
         case "call":
@@ -292,6 +298,12 @@ PLANS = [
                 for losers in itertools.permutations([["unwinds", 2], ["step", 2]])
             ),
         )
+    ),
+    *(
+        ["gather", 0, *(["series", 0, [way, 2, each], STEP] for each in losers)]
+        for way in ("group", "timeout")
+        for seconds in (1, 2)
+        for losers in itertools.permutations([["links", seconds], ["wait", 0]])
     ),
     *(draw(random.Random(seed)) for seed in range(SEEDS)),
     *(draw_races(random.Random(seed)) for seed in range(SEEDS // 2)),

@@ -55,22 +55,26 @@ class Cleanups:
         steps = self._steps
         for name in [name for name, task in steps.tasks.items() if task.cancelling()]:
             is_cancelled = steps.tasks[name].cancelling() > self.cancels_before.get(name, 0)
-            may_race = steps.run.open_branches or steps.sequencer.has_timers
-            if is_cancelled and may_race and name not in steps.inner and not steps.sequencer.is_ending:
+            if is_cancelled and self._has_rivals and not (name in steps.inner or steps.sequencer.is_ending):
                 self._begin(name, asyncio.CancelledError())
+
+    @property
+    def _has_rivals(self) -> bool:
+        return bool(self._steps.run.open_branches) or self._steps.sequencer.has_timers
 
     def is_slow(self, name: str) -> bool:
         """Say whether the cleanup of a step has an entry for its beginning."""
         return names_of_cleanup(self._steps.name_next_cancel(name))[0] in self._slow
 
-    async def end(self, name: str, error: BaseException) -> None:
-        """Wait for the turn of a step whose function has ended of a cancel, if that took time."""
+    async def end(self, name: str, error: BaseException, *, took_rounds: bool = False) -> None:
+        """Wait for the turn of a step or wait that has ended of a cancel, if that took time."""
         steps = self._steps
         begun, ended = names_of_cleanup(steps.name_next_cancel(name))
         if not steps.is_given_up_by(error) or (kept := steps.journal.kept) is None:
             return
         has_room = len(kept.steps) + 2 * len(self._slow) < ENTRIES_MAX
-        if self._is_turn_shared and has_room and not (name in steps.inner or is_cancelled_by_choice()):
+        may_race = self._is_turn_shared or (took_rounds and self._has_rivals)
+        if may_race and has_room and not (name in steps.inner or is_cancelled_by_choice()):
             self._begin(name, error)
         if begun in self._slow:
             steps.failures.keep_later(error, ended, partial(_note, ended))
