@@ -144,9 +144,7 @@ def check_files(outcome: Outcome, history: History) -> None:
             history.violate("a file has lost its content", note, note.run)
     for run_id, run in outcome.runs.items():
         is_failed = run.state == "failed" and run.info.kind in relays.KINDS
-        if (
-            is_failed and run.result.category == "member_failed"
-        ):  # a rerun may have hidden the member's cancel
+        if is_failed and run.result.category == "member_failed":  # a rerun may hide the member's cancel
             below = (each for each in outcome.runs if run in outcome.lineage(each))
             is_failed = not any(map(outcome.was_rerun, below))
         if is_failed and "cancelled" not in run.result.message and run.result.category not in OF_RELAYS:
