@@ -467,6 +467,36 @@ def test_detours_of_two_branches(ff) -> None:
     assert sent == ["left", "right"]
 
 
+@app.task(retries=5)
+async def detours_in_turn(ctx: Context, attempts: list[str]) -> None:
+    """In each attempt one branch raises. The left one has called before the right one, unless it has succeeded."""
+
+    async def branch(name: str, seconds: int, *, fails: bool) -> None:
+        try:
+            await ctx.step(f"{name} works", work_for, seconds, fails)
+        except StepFailed:
+            await ctx.call(notify, name)
+            await asyncio.sleep(0 if attempts[ctx.attempt] == name else 100)  # sleeps: by virtual time
+            raise
+
+    if ctx.attempt < len(attempts):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(branch("left", 1, fails="left" in attempts[ctx.attempt :]))
+            group.create_task(branch("right", 50 if attempts[ctx.attempt] == "right" else 500, fails=True))
+
+
+async def work_for(seconds: int, fails: bool) -> None:
+    await asyncio.sleep(seconds)  # sleeps: by virtual time
+    if fails:
+        raise ConnectionError
+
+
+@pytest.mark.parametrize("attempts", [*itertools.product(["left", "right"], repeat=3)], ids="-".join)
+def test_branches_that_fail_in_turn_call_once(ff, attempts) -> None:
+    ff.submit(detours_in_turn, [*attempts, "right"]).result()
+    assert len(sent) == len({*sent}) and "right" in sent
+
+
 @app.task(formerly="mail")
 async def send(text: str) -> str:
     sent.append(text)

@@ -58,6 +58,8 @@ class _Earlier:
                 self.ahead[use.number] += reversed(by_plain[use.plain][-DETOURS_MAX:])
                 self.times[use.number] += use.is_first
                 self.calls.add(use.call or use.number)
+        self.latest: Final = {use.call or use.number for each in by_plain.values() for use in each[-1]}
+        """The calls of each plain name's last detour. Only their numbers lead to all detours."""
 
 
 class Detours:
@@ -177,8 +179,8 @@ class Detours:
         return self.encode(f"{DETOUR}{epoch}", uses)
 
     def encode(self, name: str, uses: Sequence[Use]) -> list[StepDone]:
-        """Return the entries of a detour, unless earlier ones have all its names."""
-        if all((use.call or use.number) in self._earlier.calls for use in uses):
+        """Return the entries of a detour, unless the latest ones have all its names."""
+        if all((use.call or use.number) in self._earlier.latest for use in uses):
             return []
         notes, size = defaultdict[int, list[Use]](list), 0
         for use in uses:
