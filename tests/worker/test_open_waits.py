@@ -14,7 +14,7 @@ import pytest
 from flowfabric import App, Context, SignalTimeout, SyncContext, distinct
 from flowfabric.contract.errors import Corrupt
 from flowfabric.rules import signal as signal_rules
-from flowfabric.worker.journal import Journal
+from flowfabric.worker.signal_reads import SignalReads
 
 app = App("waits")
 KINDS = ["signal", "approval", "callback", "inbox", "call", "map"]
@@ -32,13 +32,13 @@ def flowfabric_app() -> App:
 @pytest.fixture
 def reads(monkeypatch) -> list[float]:
     """The times at which handlers read their signals."""
-    times, read = [], Journal.read_signals
+    times, read = [], SignalReads.read
 
-    async def count(journal: Journal, **how):
+    async def count(signals: SignalReads, **how):
         times.append(asyncio.get_running_loop().time())
-        return await read(journal, **how)
+        return await read(signals, **how)
 
-    monkeypatch.setattr(Journal, "read_signals", count)
+    monkeypatch.setattr(SignalReads, "read", count)
     return times
 
 
@@ -224,10 +224,10 @@ async def may_give_up(ctx: Context) -> str:
 
 
 async def test_an_unreadable_answer_does_not_lose_a_race(ff, monkeypatch) -> None:
-    async def refuse(_: Journal, **how) -> None:
+    async def refuse(_: SignalReads, **how) -> None:
         raise Corrupt("a signal cannot be read")
 
-    monkeypatch.setattr(Journal, "read_signals", refuse)
+    monkeypatch.setattr(SignalReads, "read", refuse)
     run = await ff.submit(may_give_up)
     with pytest.raises(Exception, match="a signal cannot be read"):
         await run.result()
@@ -252,3 +252,25 @@ def stops_a_thread(ctx: SyncContext) -> bool:
 
 async def test_the_wait_of_a_plain_function_ends_beside_the_step_of_a_thread(ff) -> None:
     assert await (await ff.submit(stops_a_thread)).result()
+
+
+@app.task
+async def waits_for_many(ctx: Context, kind: str, count: int) -> None:
+    async def branch(number: int) -> None:
+        if kind == "call":
+            await ctx.call(takes, 10 + 10 * bool(number))
+        elif kind == "inbox":
+            await ctx.inbox(f"answer {number}").get(timeout=10 + 10 * bool(number))
+        else:
+            await (await ctx.callback(f"answer {number}", timeout=10 + 10 * bool(number))).wait()
+
+    await asyncio.gather(*map(branch, range(count)), return_exceptions=True)
+
+
+@pytest.mark.parametrize("kind", ["call", "callback", "inbox"])
+async def test_branches_that_wait_again_share_their_reads(ff, reads, kind: str) -> None:
+    """Each read has all signals of the run. One for each branch would block the worker."""
+    run = await ff.submit(waits_for_many, kind, 100)
+    await ff.advance(minutes=1)
+    await run.result()
+    assert 0 < len(reads) < 30

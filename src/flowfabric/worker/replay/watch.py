@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -19,6 +18,7 @@ from flowfabric.contract.suspension import SuspensionReason
 from flowfabric.worker.answers import deciding_at_ms, seen_by
 from flowfabric.worker.branches import start_aside
 from flowfabric.worker.errors import PauseRequested
+from flowfabric.worker.signal_reads import ByKey
 
 if TYPE_CHECKING:
     from flowfabric.worker.steps import Steps
@@ -130,9 +130,10 @@ class Watch:
 
     async def _read(self) -> None:
         """Wake the waits that have their answers, the earliest first. Only an answer is worth reading payloads."""
-        waiters, read = [*self._waiters], self._steps.journal.read_signals
+        waiters, read = [*self._waiters], self._steps.journal.signals.read
         try:
-            self._signals = len(signals := await read(without_payloads=True))
+            signals = await read(without_payloads=True)
+            self._signals = sum(map(len, signals.values()))
             if found := _find_answered(waiters, signals):
                 found = _find_answered(waiters, await read())
         except Exception:  # each branch reads again, and so gets the error
@@ -147,10 +148,7 @@ class Watch:
 
 
 def _find_answered(
-    waiters: Sequence[WaitingBranch], signals: Sequence[SignalInfo]
-) -> list[tuple[WaitingBranch, list[SignalInfo]]]:
-    by_key = defaultdict[str, list[SignalInfo]](list)
-    for signal in signals:
-        by_key[signal.waitpoint].append(signal)
-    found = ((each, by_key[key]) for each in waiters if (key := each.wait.key) is not None)
+    waiters: Sequence[WaitingBranch], signals: ByKey
+) -> list[tuple[WaitingBranch, Sequence[SignalInfo]]]:
+    found = ((each, signals.get(key, ())) for each in waiters if (key := each.wait.key) is not None)
     return [(each, own) for each, own in found if holds(each.wait.condition, seen_by(own))]
