@@ -140,3 +140,24 @@ async def test_too_many_waits_at_once(ff: Lab) -> None:
     with pytest.raises(TaskFailed, match=f"cannot wait: a condition has at most {NODES_MAX} nodes"):
         await (await ff.submit(waits, NODES_MAX)).result()
     assert await (await ff.submit(waits, NODES_MAX - 1)).state == "suspended"
+
+
+@app.task
+async def pauses(ctx: Context, how: str) -> int:
+    async def fail_once() -> None:
+        if ctx.fencing_token == 1:
+            raise ConnectionError
+
+    async def branch(number: int) -> None:
+        if how == "sleep":
+            await ctx.sleep(f"nap {number}", "1m")
+        else:
+            await ctx.using(retries=1, backoff="1m").step(f"ask {number}", fail_once)
+
+    return len(await asyncio.gather(*map(branch, range(NODES_MAX + 50))))
+
+
+@pytest.mark.parametrize("how", ["sleep", "retry"])
+async def test_sleeps_and_pauses_do_not_count_as_waits_at_once(ff: Lab, how: str) -> None:
+    """An outage lets all steps of a batch pause together."""
+    assert await (await ff.submit(pauses, how)).result() == NODES_MAX + 50

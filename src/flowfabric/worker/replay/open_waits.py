@@ -267,4 +267,5 @@ def _condition_of(waits: Sequence[OpenWait], together: Collection[str]) -> Condi
         members.append(
             Single(waitpoint=single[0]) if len(single) == 1 else Count(n=1, waitpoints=tuple(single))
         )
+    members = [*dict.fromkeys(members)]  # all sleeps and pauses have the same one
     return members[0] if len(members) == 1 else AnyOf(members=tuple(members))
