@@ -74,12 +74,13 @@ def _is_beside_a_rerun(outcome: Outcome, run: str) -> bool:
 
 
 def _follows_a_shared_turn(history: History, run: str, name: str) -> bool:
-    """Whether a step was first stored after a failure and a result of one turn. Either may have woken its branch."""
+    """Whether a step was first stored after a turn with a failure and another end. Either may have woken its branch."""
     shared = set()
     for each in (each for each in history.requested("step.store") if each.execution_id == run):
         if any(step.name == name for step in each.steps):
             return each.fence.attempt_id in shared
-        if {"failed", "done"} <= {step.outcome for step in each.steps if step.payload.content_type != NOTE}:
+        outcomes = [step.outcome for step in each.steps if step.payload.content_type != NOTE]
+        if "failed" in outcomes and len(outcomes) > 1:
             shared.add(each.fence.attempt_id)
     return False
 
