@@ -292,6 +292,23 @@ async def test_more_than_a_run_keeps(rig: Rig, monkeypatch: pytest.MonkeyPatch) 
     assert ended.message == "a run keeps at most 1,500 steps and 16 MiB of their results"
 
 
+@app.task(retries=3, backoff="1ms")
+async def fails_in_batches(ctx: Context) -> None:
+    """Have all steps fail in the first attempts."""
+    text = "1" if ctx.attempt == 3 else "x"
+    ends = await asyncio.gather(
+        *(ctx.step(str(each), int, text) for each in range(20)), return_exceptions=True
+    )
+    if failed := [each for each in ends if isinstance(each, Exception)]:
+        raise failed[0]
+
+
+async def test_failures_of_earlier_attempts_take_no_room(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "STEPS_MAX", 30)
+    async with Worker(rig.stores, app):
+        assert isinstance(await rig.run(fails_in_batches), ResultCompleted)
+
+
 @app.task
 async def goes_on_after(ctx: Context) -> str:
     """Survive an answer that cannot be read."""

@@ -88,7 +88,7 @@ class Stretch(msgspec.Struct, frozen=True):
 
     def place_of(self, step: StepInfo | None) -> tuple[int, int]:
         """Return the place of a step; one without a result came last."""
-        return self.earlier or limits.STEPS_MAX + 1, step.number if step is not None else limits.STEPS_MAX + 1
+        return self.earlier or limits.STEPS_MAX + 1, step.number if step is not None else limits.INTEGER_MAX
 
     def name_call(self, name: str, number: int) -> str:
         """Return the name under which a task's call of this number is undone."""

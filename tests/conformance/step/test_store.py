@@ -53,6 +53,19 @@ async def test_bounds(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     await world.refused(JournalFull, world.step.store(lease, steps=(step("c", '"123456789"'),)))
 
 
+async def test_forgotten_steps_leave_their_room(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A batch may fail in many attempts. A copy of the request frees nothing more."""
+    lease = await world.leased()
+    monkeypatch.setattr(limits, "STEPS_MAX", 2)
+    for _ in range(3):
+        await world.step.store(lease, steps=(step("a"), step("b")))
+        await world.step.store(lease, forget=("a", "b"))
+        await world.step.store(lease, forget=("a", "b"))
+    assert (await world.step.store(lease, steps=(step("a"), step("b")))).steps == 8
+    await world.refused(JournalFull, world.step.store(lease, steps=(step("c"),)))
+    assert not (await world.backend.maintenance.fsck()).findings
+
+
 async def test_a_copy_counts_once_after_the_store_has_lost_a_step(world: World) -> None:
     """The first copy would bring the journal to the count that the second one names."""
     lease = await world.leased()
