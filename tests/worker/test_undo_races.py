@@ -41,7 +41,17 @@ async def books(ctx: Context) -> str:
     return booking
 
 
-async def in_scope(ctx: Context) -> str:
+async def loses(ctx: Context, loser: str) -> str:
+    if loser == "sleep":
+        await ctx.sleep("look", 5)
+    elif loser == "step":
+        await ctx.step("look", asyncio.sleep, 5 * (ctx.fencing_token == 1))
+    else:
+        await ctx.step("look", look)
+    return "looked"
+
+
+async def in_scope(ctx: Context, loser: str) -> str:
     results: list[str] = []
 
     async def enter(branch) -> None:
@@ -50,14 +60,14 @@ async def in_scope(ctx: Context) -> str:
 
     async with anyio.create_task_group() as group:
         group.start_soon(enter, lambda: books(ctx))
-        group.start_soon(enter, lambda: ctx.step("look", look))
+        group.start_soon(enter, lambda: loses(ctx, loser))
     return results[0]
 
 
-async def by_wait(ctx: Context) -> str:
-    branches = [asyncio.ensure_future(each) for each in (books(ctx), ctx.step("look", look))]
-    (winner,), (loser,) = await asyncio.wait(branches, return_when=asyncio.FIRST_COMPLETED)
-    loser.cancel()
+async def by_wait(ctx: Context, loser: str) -> str:
+    branches = [asyncio.ensure_future(each) for each in (books(ctx), loses(ctx, loser))]
+    (winner,), (late,) = await asyncio.wait(branches, return_when=asyncio.FIRST_COMPLETED)
+    late.cancel()
     return winner.result()
 
 
@@ -65,11 +75,11 @@ RACES = {each.__name__: each for each in (in_scope, by_wait)}
 
 
 @app.task
-async def races(ctx: Context, way: str, has_deed_before: bool) -> None:
+async def races(ctx: Context, way: str, loser: str, has_deed_before: bool) -> None:
     if has_deed_before:
         await ctx.step("before", book)
         await ctx.undo("before", release)
-    winners.append(await RACES[way](ctx))
+    winners.append(await RACES[way](ctx, loser))
     has_lost.set()
     await ctx.step("after", book)
     await ctx.undo("after", release)
@@ -78,8 +88,9 @@ async def races(ctx: Context, way: str, has_deed_before: bool) -> None:
 
 @pytest.mark.parametrize("has_deed_before", [False, True])
 @pytest.mark.parametrize("way", RACES)
-async def test_a_finished_loser_loses_again(ff: Lab, way: str, has_deed_before: bool) -> None:
-    run = ff.client.run((await ff.submit(races, way, has_deed_before)).id)
+@pytest.mark.parametrize("loser", ["thread", "sleep", "step"])
+async def test_a_loser_loses_again(ff: Lab, way: str, loser: str, has_deed_before: bool) -> None:
+    run = ff.client.run((await ff.submit(races, way, loser, has_deed_before)).id)
     await ff.advance(minutes=1)
     await run.cancel()
     await ff.advance(minutes=2)

@@ -37,9 +37,9 @@ def just_before(turn: Turn) -> Turn:
     return (0, turn[1] - 1, sys.maxsize)
 
 
-def cancel_turn(kept: StoredJournal, name: str, entry: StepInfo) -> Turn:
-    """Return the turn in which a step was given up. With a late result, it waits for a winner that is done again."""
-    if name not in kept.steps or not kept.repeated or (kept.redone and kept.redone[0].number < entry.number):
+def cancel_turn(kept: StoredJournal, entry: StepInfo) -> Turn:
+    """Return the turn in which a step was given up. A loser waits for a winner that is done again."""
+    if not kept.repeated or (kept.redone and kept.redone[0].number < entry.number):
         return stored_turn(entry)
     return (*stored_turn(kept.redone[-1]), sys.maxsize) if kept.redone else LAST
 
