@@ -58,6 +58,13 @@ async def say(ctx: Context, how: str, text: str) -> str:
         case "submit":
             await ctx.submit(notify, text)
             return text
+        case "inner submit":
+
+            async def submit() -> None:
+                await ctx.submit(notify, text)
+
+            await ctx.step(f"send {text}", submit)
+            return text
         case "map":
             return (await ctx.map(notify, [text]))[0]
         case "race":
@@ -150,6 +157,24 @@ TROUBLES = [
 async def test_a_call_of_an_except_block_counts_for_its_own_arguments(ff, how, trouble, texts) -> None:
     assert await finish(ff, reports, how, trouble, [*texts]) == (texts[-1], [])
     assert sent == sorted(set(texts))
+
+
+@app.task(retries=1)
+async def reports_otherwise(ctx: Context, first: str, then: str) -> str:
+    try:
+        await work(ctx, "step")
+    except StepFailed:
+        await say(ctx, first, "failed")
+        raise
+    return await say(ctx, then, "done")
+
+
+@pytest.mark.parametrize(
+    ("first", "then"), [*itertools.product(["call", "submit", "inner submit"], repeat=2)]
+)
+async def test_calls_and_submits_of_a_task_share_its_name(ff, first, then) -> None:
+    assert await finish(ff, reports_otherwise, first, then) == ("done", [])
+    assert sent == ["failed", "done"]
 
 
 @app.task(retries=1)

@@ -28,7 +28,6 @@ from flowfabric.worker.call_names import Use, usable
 from flowfabric.worker.calls import Members, call
 from flowfabric.worker.changed_calls import check_last_stored, known_call
 from flowfabric.worker.changed_steps import is_stored, known_name, unique_name
-from flowfabric.worker.in_step import is_in_step
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.step_records import (
     name_first_arguments,
@@ -180,7 +179,7 @@ async def _note_passed(steps: Steps, plain: str, numbers: Sequence[str], digest:
 async def name_submitted(steps: Steps, names: Sequence[str], member: FlowMember, *, is_own: bool) -> str:
     """Return the name of a task that is submitted. It gets no number, but a detour may have used it."""
     names, detours = usable(names), steps.failures.detours
-    if is_own or is_in_step():
+    if is_own:
         return await known_call(steps, names[0], names[1:])
 
     def digests() -> list[str]:
