@@ -175,3 +175,36 @@ OURS = [
 async def test_a_step_that_is_named_like_a_note_gets_a_warning(ff, name, caplog) -> None:
     await (await ff.submit(single, name=name)).result()
     assert ["the engine's own entries" in line for line in caplog.messages] == [True] * (name in OURS)
+
+
+@app.task
+async def mail() -> None: ...
+
+
+async def send(ctx: Context, place: str, how: str, depth: int) -> None:
+    async def outer() -> None:
+        await send(ctx, place, how, depth - 1)
+
+    if depth:
+        await ctx.step(f"{place} {depth}", outer)
+    elif how == "step":
+        await ctx.step("mail", int)
+    else:
+        await ctx.submit(mail)
+
+
+@app.task
+async def sends_twice(ctx: Context, how: str, depths: tuple[int, int], is_moved: bool) -> None:
+    if not (is_moved and ctx.is_resumed):
+        await send(ctx, "first", how, depths[0])
+    await ctx.sleep("nap", 1)
+    await send(ctx, "second", how, depths[1])
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+@pytest.mark.parametrize("depths", [(1, 0), (1, 1), (2, 0)])
+@pytest.mark.parametrize("how", ["step", "submit"])
+async def test_a_name_from_inside_of_a_finished_step(ff, caplog, how, depths, is_moved) -> None:
+    """The later start does not enter the finished step, so the name seems to be used once."""
+    await (await ff.submit(sends_twice, how, depths, is_moved)).result()
+    assert any("'mail' does not run: step 'first 1'" in line for line in caplog.messages) != is_moved

@@ -1,4 +1,4 @@
-"""Warnings of names that the engine gives to its own entries. Tasks that never start again may use them."""
+"""Warnings of names that a later start takes for another entry: for one of the engine, or for an inner step."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Final
 
 from flowfabric.backends.losses import WRITTEN
 from flowfabric.contract.relations import called_by
-from flowfabric.contract.step import BEGUN_ANEW, FORGOTTEN, INPUT, KEY, TO_UNDO
+from flowfabric.contract.step import BEGUN_ANEW, FORGOTTEN, INPUT, KEY, TO_UNDO, find_outer_step
 from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.journal import DETOUR
 from flowfabric.worker.replay.timers import EXPIRED
@@ -49,4 +49,19 @@ def warn_if_like_a_note(steps: Steps, name: str) -> None:
     ):
         TaskLog(steps.run).warning(
             f"step {name!r} is named like the engine's own entries, so the next start may fail or repeat it: rename it"
+        )
+
+
+def warn_if_used_inside(steps: Steps, name: str) -> None:
+    """Warn of a stored name that a finished step has used. Without a new start between them, it fails the run."""
+    kept = steps.journal.kept
+    if kept is None or name not in kept.inside_finished or steps.run.is_past:
+        return
+    line = [name]
+    while line[-1] in kept.inside_finished and (outer := find_outer_step(line[-1], kept.steps)) not in line:
+        line.append(outer or "")
+    if not steps.names.isdisjoint(line[1:]):  # else changed code has moved it out
+        TaskLog(steps.run).warning(
+            f"{name!r} does not run: step {line[1]!r} has used that name before, and its result counts. If this is "
+            "other work, give it a name of its own"
         )

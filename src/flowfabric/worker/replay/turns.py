@@ -100,7 +100,7 @@ def expect_steps(kept: StoredJournal) -> dict[str | TimerId, Expectation]:
     # The pauses of older entries include the time of undone steps.
     undone_at_ms = max((record.at_ms for record in kept.undone.values()), default=0)
     expected: dict[str | TimerId, Expectation] = {}
-    skipped = kept.find_inside_finished() | kept.passed_over
+    skipped = kept.inside_finished | kept.passed_over
     for name, step in kept.steps.items():
         if name in skipped or kept.first_end_of(name) is not step:
             continue
