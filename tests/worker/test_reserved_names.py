@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import pytest
 
-from flowfabric import App, Context, PermanentError, TaskFailed
+from flowfabric import App, Context, PermanentError, StepFailed, TaskFailed
 from flowfabric.worker import numbered_calls
 
 app = App("names")
@@ -208,3 +210,40 @@ async def test_a_name_from_inside_of_a_finished_step(ff, caplog, how, depths, is
     """The later start does not enter the finished step, so the name seems to be used once."""
     await (await ff.submit(sends_twice, how, depths, is_moved)).result()
     assert any("'mail' does not run: step 'first 1'" in line for line in caplog.messages) != is_moved
+
+
+@app.task
+async def uses_it_again(ctx: Context, how: str) -> None:
+    await send(ctx, "first", "step", 1)
+    await ctx.sleep("nap", 1)
+    if how == "sleep":
+        await ctx.sleep("mail", 1)
+    else:
+        await ctx.call(mail.using(name="mail"))
+
+
+@pytest.mark.parametrize("how", ["sleep", "call"])
+async def test_also_for_sleeps_and_calls(ff, caplog, how) -> None:
+    with contextlib.suppress(TaskFailed):  # the result may not fit
+        await (await ff.submit(uses_it_again, how)).result()
+    assert any("'mail' does not run" in line for line in caplog.messages)
+
+
+@app.task
+async def numbers_after_a_failure(ctx: Context, text: str) -> list[str]:
+    async def outer() -> None:
+        with contextlib.suppress(StepFailed):
+            await ctx.step("mail", int, text)
+        raise ConnectionError
+
+    with contextlib.suppress(StepFailed):
+        await ctx.step("outer", outer)
+    name = ctx.unique_name("mail")
+    first = await ctx.step("name", str, name)
+    await ctx.sleep("nap", 1)
+    return [first, name]
+
+
+@pytest.mark.parametrize("text", ["1", "no number"])
+async def test_no_number_is_that_of_an_inner_step_of_a_failed_one(ff, text) -> None:
+    assert await (await ff.submit(numbers_after_a_failure, text)).result() == ["mail (2)"] * 2

@@ -155,7 +155,7 @@ def unique_name(steps: Steps, name: str) -> str:
     scope, kept = SCOPE.get(), steps.journal.kept
     if scope is None:
         found = steps.calls.take(name)
-        while kept is not None and name_inside(found) in kept.steps:
+        while steps.has_note(name_inside(found)):
             found = steps.calls.take(name)
         return found
     number = scope.counts[name] = scope.counts.get(name, 0) + 1
