@@ -402,3 +402,50 @@ async def tries_beside_a_failure(ctx: Context, backoff: float, failures: int) ->
 async def test_a_branch_of_a_failed_try_makes_no_inner_step_run_again(ff: Lab, backoff, failures) -> None:
     await (await ff.submit(tries_beside_a_failure, backoff, failures)).result()
     assert happened.count("paid") == 1
+
+
+@app.task(retries=1)
+async def asks_in_rounds(ctx: Context, how: str) -> list[list[str]]:
+    """The second name in "ask" is the first one in "ask (2)"."""
+
+    async def pay(text: str) -> str:
+        happened.append(text)
+        return text
+
+    async def ask(turn: int) -> list[str]:
+        found = [await ctx.step(ctx.unique_name("pay"), pay, f"{turn}.{each}") for each in range(3)]
+        if how == "retry" and turn and not ctx.attempt:
+            raise ConnectionError
+        return found
+
+    async def one(turn: int) -> list[str]:
+        if how == "wait":
+            await ctx.sleep(f"nap {turn}", 1)
+        return await ctx.step(ctx.unique_name("ask"), ask, turn)
+
+    if how == "together":
+        return await asyncio.gather(*map(one, range(3)))
+    return [await one(turn) for turn in range(3)]
+
+
+@pytest.mark.parametrize("how", ["in turn", "wait", "retry", "together"])
+async def test_numbered_names_in_numbered_steps_are_apart(ff: Lab, how: str, caplog) -> None:
+    expected = [[f"{turn}.{each}" for each in range(3)] for turn in range(3)]
+    assert await (await ff.submit(asks_in_rounds, how)).result() == expected
+    assert len(happened) == 9 and not any("does not run" in line for line in caplog.messages)
+
+
+@app.task(retries=2)
+async def cleans_up(ctx: Context, failing: list[str]) -> None:
+    for name in ("first", "second"):
+        try:
+            await ctx.step(name, int, "x" if failing[ctx.attempt :][:1] == [name] else "1")
+        except StepFailed:
+            await ctx.step(ctx.unique_name("alert"), happened.append, name)
+            raise
+
+
+@pytest.mark.parametrize("then", ["first", "second"])
+async def test_the_numbered_cleanup_of_another_failure_is_warned_of(ff: Lab, then: str, caplog) -> None:
+    await (await ff.submit(cleans_up, ["first", then])).result()
+    assert any("'alert' got its number after" in line for line in caplog.messages) == (then == "second")

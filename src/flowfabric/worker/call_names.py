@@ -28,6 +28,7 @@ class Use(msgspec.Struct, array_like=True):
     is_first: bool
     """False if a call had the number before, and has given it up."""
     digest: str = ""
+    """Of a call's arguments. A step has the error that was being handled."""
     call: str = ""
     """The name under which the run has the call with that digest."""
     items: tuple[str, ...] = ()
@@ -39,6 +40,8 @@ class CallNames:
 
     def __init__(self, requested: Container[str]) -> None:
         """`requested` has the names of all steps, waits and calls that the handler has begun."""
+        self.outer_steps: dict[str, str] = {}
+        """By the numbered names of inner steps."""
         self._requested: Container[str] = requested
         self.lock: threading.Lock = threading.Lock()
         """For threads that take names."""

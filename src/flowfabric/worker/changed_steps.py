@@ -17,14 +17,16 @@ import msgspec
 from flowfabric.contract import limits
 from flowfabric.contract.errors import Misuse
 from flowfabric.contract.relations import UNDOES_TAG, called_by, end_key
-from flowfabric.contract.step import StepInfo, key_name, name_came, name_inside, short_name
+from flowfabric.contract.step import StepInfo, find_outer_step, key_name, name_came, name_inside, short_name
 from flowfabric.parameters import signature_of
 from flowfabric.worker.attempt import handled_error
 from flowfabric.worker.call_names import Use, with_number
 from flowfabric.worker.in_step import SCOPE
 from flowfabric.worker.journal import StoredJournal
+from flowfabric.worker.raised import failure_behind
 from flowfabric.worker.step_names import name_for_step
 from flowfabric.worker.step_records import (
+    StepFailed,
     check_is_text,
     is_budget_question,
     may_be_passed_by,
@@ -159,7 +161,7 @@ def unique_name(steps: Steps, name: str) -> str:
             found = steps.calls.take(name)
         return found
     number = scope.counts[name] = scope.counts.get(name, 0) + 1
-    own = with_number(f"{name} in {short_name(steps.failures.step_of(scope.name))}", number)
+    own = _name_inner(steps, name, number, steps.failures.step_of(scope.name))
     if (
         kept is not None
         and name_inside(own) not in kept.steps
@@ -169,24 +171,54 @@ def unique_name(steps: Steps, name: str) -> str:
     return own
 
 
+def _name_inner(steps: Steps, name: str, number: int, outer: str) -> str:
+    """Return a numbered name inside of a step.
+
+    The second one in "ask" and the first one in "ask (2)" are both "x in ask (2)". The later one gets another form.
+    """
+    usual, other = (
+        with_number(f"{name} in {short_name(outer)}", number),
+        f"{name} ({number}) in {short_name(outer)}",
+    )
+    if steps.has_note(name_inside(other)):
+        return other
+    stored = find_outer_step(usual, steps.journal.kept.steps) if steps.journal.kept is not None else None
+    return usual if steps.calls.outer_steps.setdefault(usual, stored or outer) == outer else other
+
+
 def watch_number(steps: Steps, plain: str, name: str) -> None:
     """Note a name of `ctx.unique_name`, and warn if a detour has used it: it has no arguments to compare."""
     detours = steps.failures.detours
     if SCOPE.get() is not None:
         return
     steps.failed_branches.note_number(Use(plain, name, detours.is_first(name)))
-    detours.use(plain, name, failures=None if steps.run.is_past else steps.failures.find_influence())
+    use = detours.use(plain, name, failures=None if steps.run.is_past else steps.failures.find_influence())
+    cause = _name_cause(steps, handled_error())
+    if use is not None:
+        use.digest = cause or "no error"
     stored = steps.journal.kept.steps.get(name) if steps.journal.kept is not None else None
     is_earlier = stored is not None and stored.attempt_index < steps.run.lease.attempt_index
-    # A cleanup mostly gets the same number again, unless other branches clean up beside it.
-    is_doubtful = is_earlier and name in detours
-    is_doubtful &= handled_error() is None or (steps.run.is_branched and with_number(plain, 2) in detours)
+    # The cleanup of the same failure gets the same number again, unless other branches clean up beside it.
+    is_same = detours.had_cause(name, cause) and not (
+        steps.run.is_branched and with_number(plain, 2) in detours
+    )
+    is_doubtful = is_earlier and name in detours and not is_same
     if is_doubtful and not detours.has_warned and not steps.run.is_past:
         detours.has_warned = True
         TaskLog(steps.run).warning(
             f"{name!r} got its number after the failure of an earlier attempt, or beside undone work, so its stored "
             "result may belong to other work: put the item or purpose into the name"
         )
+
+
+def _name_cause(steps: Steps, error: BaseException | None) -> str:
+    """Return a label for the error that the handler is handling; empty without one."""
+    if error is None:
+        return ""
+    failed = failure_behind(error) or error
+    if isinstance(failed, StepFailed):
+        return f"after {short_name(steps.failures.step_of(failed.name))}"
+    return f"in {type(error).__name__}"
 
 
 def _is_unscoped(kept: StoredJournal, name: str) -> bool:

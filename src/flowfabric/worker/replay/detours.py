@@ -41,6 +41,8 @@ class _Earlier:
         self.ahead: Final = defaultdict[str, list[list[Use]]](list)
         """By number: the uses of its plain name on each of those detours."""
         self.calls: Final = set[str]()
+        self.digests: Final[dict[str, str]] = {}
+        """By number: of its first use."""
         groups = defaultdict[tuple[str, str], list[Use]](list)
         by_plain = defaultdict[str, list[list[Use]]](list)
         for entry in journal.kept.detours if journal.kept is not None else ():
@@ -58,6 +60,7 @@ class _Earlier:
                 self.ahead[use.number] += reversed(by_plain[use.plain][-DETOURS_MAX:])
                 self.times[use.number] += use.is_first
                 self.calls.add(use.call or use.number)
+                self.digests.setdefault(use.number, use.digest)
         self.latest: Final = {use.call or use.number for each in by_plain.values() for use in each[-1]}
         """The calls of each plain name's last detour. Only their numbers lead to all detours."""
 
@@ -96,6 +99,10 @@ class Detours:
     def has_called(self, name: str) -> bool:
         """Say whether the detour of an earlier attempt has made a call."""
         return name in self._earlier.calls
+
+    def had_cause(self, number: str, cause: str) -> bool:
+        """Say whether a detour may have taken a step's number while it handled this error. Older notes name none."""
+        return bool(cause) and self._earlier.digests.get(number) in ("", cause)
 
     def is_first(self, number: str) -> bool:
         """Say whether this start has not taken a numbered name before."""
