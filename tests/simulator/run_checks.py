@@ -244,7 +244,7 @@ def _is_decided_anew(history: History, was: Any, note: Any) -> bool:
     stores = (each.command for each in history.called("step.store") if was.t <= each.began <= note.t)
     forgotten = [name for each in stores if each.execution_id == note.run for name in each.forget]
     # The values of these items do not show the failures and cancels that went along.
-    is_hidden = was.name.startswith(("settle", "scope")) and len(forgotten) > 1
+    is_hidden = was.name.startswith(("settle", "scope", "bound")) and len(forgotten) > 1
     return is_hidden or any(name.startswith(EXPIRED) for name in forgotten)
 
 
