@@ -183,11 +183,16 @@ class Primitives(Cooperating):
             raise EnoughError
 
         late = own_step(item, "late", item["timeout"]) | {"do": "sleep", "may_be_cut": 1}
+        cancels = asyncio.current_task().cancelling()
         try:
             async with asyncio.TaskGroup() as group:
                 for each in (*cut(item), late):
                     group.create_task(branch(each))
         except* EnoughError:
+            pass
+        if sys.version_info < (3, 13):  # a failing group swallows a cancel from outside
+            if asyncio.current_task().cancelling() > cancels + group._parent_cancel_requested:
+                raise asyncio.CancelledError
             if sys.version_info < (3, 11, 3):
                 take_cancellation()  # as in `do_try`
         return values
