@@ -449,3 +449,53 @@ async def cleans_up(ctx: Context, failing: list[str]) -> None:
 async def test_the_numbered_cleanup_of_another_failure_is_warned_of(ff: Lab, then: str, caplog) -> None:
     await (await ff.submit(cleans_up, ["first", then])).result()
     assert any("'alert' got its number after" in line for line in caplog.messages) == (then == "second")
+
+
+@app.task(retries=1)
+async def tries_branches(ctx: Context, how: str) -> list[list[str]]:
+    async def branch(name: str, seconds: int) -> list[str]:
+        return [
+            await ctx.step(ctx.unique_name("ask"), asyncio.sleep, seconds, f"{name}{n}") for n in range(3)
+        ]
+
+    async def outer() -> list[list[str]]:
+        found = await asyncio.gather(branch("a", 5), branch("b", 1))
+        happened.append("try")
+        if len(happened) == 1:
+            raise ConnectionError
+        return found
+
+    async def with_tries() -> list[list[str]]:
+        return await ctx.using(retries=1, backoff=5).step("outer", outer)
+
+    match how:
+        case "attempt":
+            return await ctx.step("outer", outer)
+        case "in a step":
+            return await ctx.step("around", with_tries)
+        case "beside a step":
+            return (await asyncio.gather(with_tries(), ctx.step("long", asyncio.sleep, 100)))[0]
+    return await with_tries()
+
+
+@pytest.mark.parametrize("how", ["attempt", "after a pause", "in a step", "beside a step"])
+async def test_the_next_try_gets_inner_results_in_their_order(ff: Lab, how: str) -> None:
+    """The last two need no new start of the task."""
+    assert await (await ff.submit(tries_branches, how)).result() == [["a0", "a1", "a2"], ["b0", "b1", "b2"]]
+
+
+@app.task(on_changed_steps="ask")
+async def chooses_inside(ctx: Context) -> None:
+    async def choose() -> None:
+        await ctx.first(
+            "offer", fast=ctx.step("fast", asyncio.sleep, 1), slow=ctx.step("slow", asyncio.sleep, 9)
+        )
+
+    flaky = ctx.using(retries=1, backoff="1m").step("flaky", int, "1" if ctx.is_resumed else "x")
+    await asyncio.gather(ctx.step("choose", choose), flaky)
+    await ctx.step("new", int)
+
+
+async def test_a_choice_inside_of_a_step_is_not_missed(ff: Lab, caplog) -> None:
+    await (await ff.submit(chooses_inside)).result()
+    assert not caplog.messages

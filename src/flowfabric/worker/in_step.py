@@ -7,12 +7,15 @@ it then gets the results of its inner steps again, and repeats the one that it h
 from __future__ import annotations
 
 from contextvars import ContextVar
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from flowfabric.contract.step import StepDone
+from flowfabric.contract.step import StepDone, name_inside
 from flowfabric.worker.errors import PermanentError
+
+if TYPE_CHECKING:
+    from flowfabric.worker.steps import Steps
 
 
 class Scope(msgspec.Struct, eq=False):
@@ -58,3 +61,10 @@ def check_may_wait(name: str) -> None:
             f"step {outer!r} cannot wait for {name!r}: wait in the task itself, between two steps",
             category="wait_in_step",
         )
+
+
+async def note_inside(steps: Steps, name: str) -> None:
+    """Store inside of which step a name has begun, if in any. Later starts do not miss it then."""
+    if (scope := SCOPE.get()) is not None:
+        with steps.cut_on_error(name):
+            await steps.note(name_inside(name), steps.failures.step_of(scope.name))

@@ -26,6 +26,7 @@ from flowfabric.deadlines import cancels_of, drop_error, shield_from_scopes
 from flowfabric.worker.branches import ROUNDS_BEFORE_PAUSE
 from flowfabric.worker.errors import PauseRequested, PermanentError
 from flowfabric.worker.held_calls import give_up
+from flowfabric.worker.in_step import note_inside
 from flowfabric.worker.step_records import name_left_open, names_of_choice
 
 if TYPE_CHECKING:
@@ -197,6 +198,7 @@ async def first(
         entry = at_once
     with race.noted_if_cut(at_once):
         if await steps.begin(entry) is None:
+            await note_inside(steps, entry)
             await steps.succeed(entry, steps.now_ms(), race.winner)
     return race.winner, value
 

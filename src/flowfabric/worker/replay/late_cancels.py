@@ -13,6 +13,7 @@ from weakref import WeakKeyDictionary
 
 from flowfabric.contract.step import StepDone, StepInfo
 from flowfabric.deadlines import cancels_of, is_in_cancelled_scope, shield_from_scopes
+from flowfabric.worker.in_step import is_in_step
 from flowfabric.worker.replay.first import is_in_branch
 from flowfabric.worker.replay.sequencer import Sequencer
 from flowfabric.worker.replay.turns import stored_turn
@@ -37,6 +38,12 @@ class LateCancels:
     def __init__(self, sequencer: Sequencer) -> None:
         self._sequencer: Final = sequencer
         self._tasks: Final[WeakKeyDictionary[asyncio.Task[Any], _Cancel]] = WeakKeyDictionary()
+        self._inner: Final[dict[str, tuple[int, int]]] = {}
+        """The turn and position of each inner step that this start has stored."""
+
+    def note_inner(self, name: str, turn: int) -> None:
+        """Note that an inner step has ended. The next try of its outer step gets the results in the same order."""
+        self._inner[name] = turn, len(self._inner) + 1
 
     async def wait_for_stored(self, step: StepInfo) -> None:
         """Wait for the turn of a stored result, also through a cancel."""
@@ -74,8 +81,11 @@ class LateCancels:
             task.get_loop().call_later(CANCELS_WITHIN_S, self._cancel_again, task)
 
     async def wait_for_unseen(self, step: StepDone) -> None:
-        """Wait for a result whose first request was cancelled, as later starts do: in its turn, or before the next."""
-        await (self._sequencer.rejoin(step.name) or self.wait_for_stored(as_stored(step, 0, 0)))
+        """Wait for a result that is requested again, as later starts do: in its turn, or before the next."""
+        if not is_in_step():
+            await (self._sequencer.rejoin(step.name) or self.wait_for_stored(as_stored(step, 0, 0)))
+        elif step.name in self._inner:
+            await self._sequencer.wait(step.name, (0, self._inner[step.name][0]), self._inner[step.name][1])
 
     def raise_if_cancelled(self) -> None:
         """Raise the cancel of the current task, if one is put off."""
