@@ -85,7 +85,31 @@ def draw(seed: str) -> list[Event]:
 def draw_tangled(seed: str) -> list[Event]:
     """Return runs with branches that are made mostly of items from each of `TANGLES`."""
     chance = random.Random(f"{seed}/tangled")
-    return _draw(seed, BRANCHED, [chance.choice(each) for each in TANGLES])
+    events = _draw(seed, BRANCHED, [chance.choice(each) for each in TANGLES])
+    return json.loads(json.dumps(events), object_hook=lambda item: _branch_inside(chance, item))
+
+
+def _branch_inside(chance: random.Random, item: Item) -> Item:
+    """Give some steps two branches of numbered steps. The order of their results decides the numbers."""
+    if (
+        item.get("do") != "nested"
+        or any(each["do"] != "step" for each in item["items"])
+        or chance.random() < 0.5
+    ):
+        return item
+    branches = []
+    for step in item["items"]:
+        before = (
+            {
+                "do": "step",
+                "name": f"{step['name']}.{n}",
+                "seconds": chance.choice([0, 0.3, 0.7]),
+                "unique": 1,
+            }
+            for n in range(2)
+        )
+        branches.append({"do": "series", "name": f"series{step['name']}", "items": [*before, step]})
+    return item | {"items": branches, "at_once": 1}
 
 
 def _draw(seed: str, parts: list[Part], added: list[str]) -> list[Event]:
