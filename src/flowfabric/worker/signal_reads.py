@@ -13,6 +13,7 @@ from flowfabric.worker.attempt import Attempt
 
 ByKey = Mapping[str, Sequence[SignalInfo]]
 _ARRIVAL: Final = attrgetter("signal_id", "accepted_at_ms")
+"""Identifies a signal. After a failover, another one may have the same id."""
 
 
 class SignalReads:
