@@ -35,7 +35,7 @@ def draw(chance: random.Random, depth: int = 0, *, is_in_step: bool = False) -> 
     leaves = LEAVES if is_in_step else LEAVES + WAITS
     blocks = BLOCKS if is_in_step else (*BLOCKS, "cut")  # a step's next try has its time limits anew
     way = chance.choice(leaves * (depth > 0) + blocks * (depth < 3))
-    count = chance.choice([2, 3]) if way in BLOCKS else 0
+    count = chance.choice([2, 3]) if way in blocks else 0
     return [way, *(draw(chance, depth + 1, is_in_step=is_in_step or way in STEPS) for _ in range(count))]
 
 
