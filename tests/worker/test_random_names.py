@@ -73,6 +73,7 @@ async def play(ctx: Context, plan: list, item: str) -> None:
                 await ctx.step(ctx.unique_name("pay"), int, item)
         case "submit":
             await ctx.submit(pay.using(name=ctx.unique_name("pay")), item)
+            paid[item] += 0  # its run may come later
         case "call":
             assert await ctx.call(pay, item) == item
         case "map":
@@ -114,4 +115,5 @@ async def plays(ctx: Context, plan: list) -> None:
 async def test_each_use_gets_a_name_of_its_own(ff, seed: int, caplog) -> None:
     plan = draw(random.Random(seed))
     await (await ff.submit(plays, plan)).result()
+    await ff.advance(minutes=1)
     assert {*paid.values()} <= {1} and not caplog.messages, plan

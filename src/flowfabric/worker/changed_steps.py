@@ -193,17 +193,15 @@ def watch_number(steps: Steps, plain: str, name: str) -> None:
         return
     steps.failed_branches.note_number(Use(plain, name, detours.is_first(name)))
     use = detours.use(plain, name, failures=None if steps.run.is_past else steps.failures.find_influence())
-    cause = _name_cause(steps, handled_error())
     if use is not None:
-        use.digest = cause or "no error"
+        use.digest = _name_cause(steps) or "no error"
     stored = steps.journal.kept.steps.get(name) if steps.journal.kept is not None else None
     is_earlier = stored is not None and stored.attempt_index < steps.run.lease.attempt_index
+    if not (is_earlier and name in detours) or detours.has_warned or steps.run.is_past:
+        return
     # The cleanup of the same failure gets the same number again, unless other branches clean up beside it.
-    is_same = detours.had_cause(name, cause) and not (
-        steps.run.is_branched and with_number(plain, 2) in detours
-    )
-    is_doubtful = is_earlier and name in detours and not is_same
-    if is_doubtful and not detours.has_warned and not steps.run.is_past:
+    has_rivals = steps.run.is_branched and with_number(plain, 2) in detours
+    if has_rivals or not detours.had_cause(name, _name_cause(steps)):
         detours.has_warned = True
         TaskLog(steps.run).warning(
             f"{name!r} got its number after the failure of an earlier attempt, or beside undone work, so its stored "
@@ -211,9 +209,9 @@ def watch_number(steps: Steps, plain: str, name: str) -> None:
         )
 
 
-def _name_cause(steps: Steps, error: BaseException | None) -> str:
+def _name_cause(steps: Steps) -> str:
     """Return a label for the error that the handler is handling; empty without one."""
-    if error is None:
+    if (error := handled_error()) is None:
         return ""
     failed = failure_behind(error) or error
     if isinstance(failed, StepFailed):
