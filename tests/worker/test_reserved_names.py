@@ -191,6 +191,8 @@ async def send(ctx: Context, place: str, how: str, depth: int) -> None:
         await ctx.step(f"{place} {depth}", outer)
     elif how == "step":
         await ctx.step("mail", int)
+    elif how == "first":
+        await ctx.first("mail", only=ctx.step(f"{place} mail", int))
     else:
         await ctx.submit(mail)
 
@@ -205,11 +207,11 @@ async def sends_twice(ctx: Context, how: str, depths: tuple[int, int], is_moved:
 
 @pytest.mark.parametrize("is_moved", [False, True])
 @pytest.mark.parametrize("depths", [(1, 0), (1, 1), (2, 0)])
-@pytest.mark.parametrize("how", ["step", "submit"])
+@pytest.mark.parametrize("how", ["step", "submit", "first"])
 async def test_a_name_from_inside_of_a_finished_step(ff, caplog, how, depths, is_moved) -> None:
     """The later start does not enter the finished step, so the name seems to be used once."""
     await (await ff.submit(sends_twice, how, depths, is_moved)).result()
-    assert any("'mail' does not run: step 'first 1'" in line for line in caplog.messages) != is_moved
+    assert any("mail' does not run: step 'first 1'" in line for line in caplog.messages) != is_moved
 
 
 @app.task

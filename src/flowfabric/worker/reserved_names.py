@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from flowfabric.backends.losses import WRITTEN
 from flowfabric.contract.relations import called_by
@@ -11,8 +11,10 @@ from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.journal import DETOUR
 from flowfabric.worker.replay.timers import EXPIRED
 from flowfabric.worker.step_records import names_of_cleanup
-from flowfabric.worker.steps import Steps
 from flowfabric.worker.task_output import TaskLog
+
+if TYPE_CHECKING:
+    from flowfabric.worker.steps import Steps
 
 _PREFIXES: Final = (DETOUR, EXPIRED, FORGOTTEN, INPUT, KEY, TO_UNDO, WRITTEN)
 _SUFFIXES: Final = frozenset(

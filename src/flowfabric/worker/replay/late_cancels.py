@@ -11,13 +11,11 @@ from contextlib import nullcontext
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from flowfabric.contract.step import StepDone, StepInfo
+from flowfabric.contract.step import StepInfo
 from flowfabric.deadlines import cancels_of, is_in_cancelled_scope, shield_from_scopes
-from flowfabric.worker.in_step import is_in_step
 from flowfabric.worker.replay.first import is_in_branch
 from flowfabric.worker.replay.sequencer import Sequencer
 from flowfabric.worker.replay.turns import stored_turn
-from flowfabric.worker.step_records import as_stored
 
 CANCELS_WITHIN_S: Final = 1.0
 """How much later than before a handler may cancel the same step again."""
@@ -38,12 +36,6 @@ class LateCancels:
     def __init__(self, sequencer: Sequencer) -> None:
         self._sequencer: Final = sequencer
         self._tasks: Final[WeakKeyDictionary[asyncio.Task[Any], _Cancel]] = WeakKeyDictionary()
-        self._inner: Final[dict[str, tuple[int, int]]] = {}
-        """The turn and position of each inner step that this start has stored."""
-
-    def note_inner(self, name: str, turn: int) -> None:
-        """Note that an inner step has ended. The next try of its outer step gets the results in the same order."""
-        self._inner[name] = turn, len(self._inner) + 1
 
     async def wait_for_stored(self, step: StepInfo) -> None:
         """Wait for the turn of a stored result, also through a cancel."""
@@ -79,13 +71,6 @@ class LateCancels:
                 message, former.others if former else min(others, task.cancelling() - 1)
             )
             task.get_loop().call_later(CANCELS_WITHIN_S, self._cancel_again, task)
-
-    async def wait_for_unseen(self, step: StepDone) -> None:
-        """Wait for a result that is requested again, as later starts do: in its turn, or before the next."""
-        if not is_in_step():
-            await (self._sequencer.rejoin(step.name) or self.wait_for_stored(as_stored(step, 0, 0)))
-        elif step.name in self._inner:
-            await self._sequencer.wait(step.name, (0, self._inner[step.name][0]), self._inner[step.name][1])
 
     def raise_if_cancelled(self) -> None:
         """Raise the cancel of the current task, if one is put off."""

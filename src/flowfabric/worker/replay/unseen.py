@@ -1,0 +1,48 @@
+"""Ends that a start has stored, and that its handler may request again. The journal in memory lacks them.
+
+They are of steps that the handler has cancelled, and of inner steps whose outer one tries again. Both come in the turns
+that later starts give them.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from flowfabric.contract.step import StepDone
+from flowfabric.worker.in_step import is_in_step
+from flowfabric.worker.replay.late_cancels import LateCancels
+from flowfabric.worker.replay.sequencer import Sequencer
+from flowfabric.worker.step_records import as_stored
+
+
+class UnseenEnds:
+    """The ones of one start of a handler. Belongs to the worker's event loop."""
+
+    def __init__(self, sequencer: Sequencer, cancels: LateCancels) -> None:
+        self._sequencer: Final = sequencer
+        self._cancels: Final = cancels
+        self.by_name: Final[dict[str, StepDone]] = {}
+        self._inner: Final[dict[str, tuple[int, int]]] = {}
+        """The turn and position of each inner step."""
+
+    def add(self, step: StepDone) -> None:
+        """Keep an end that the handler has not got."""
+        self.by_name[step.name] = step
+
+    def add_inner(self, step: StepDone, turn: int) -> None:
+        """Keep the end of an inner step. The next try of its outer step gets the results in the same order."""
+        self.add(step)
+        self._inner[step.name] = turn, len(self._inner) + 1
+
+    async def wait_for_turn(self, name: str) -> None:
+        """Wait for an end in its turn, or before the next one."""
+        if not is_in_step():
+            stored = as_stored(self.by_name[name], 0, 0)
+            await (self._sequencer.rejoin(name) or self._cancels.wait_for_stored(stored))
+        elif name in self._inner:
+            turn, position = self._inner[name]
+            await self._sequencer.wait(name, (0, turn), position)
+
+    def take(self, name: str) -> StepDone | None:
+        """Return an end, if there is one. That of an inner step stays for further tries."""
+        return self.by_name.get(name) if is_in_step() else self.by_name.pop(name, None)
