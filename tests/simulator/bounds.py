@@ -67,6 +67,7 @@ SMALL: dict[str, dict[str, int]] = {
         "worker.changed_calls.AT_ONCE": 1,
         "backends.composed.merging.AT_ONCE": 1,
         "client.merged_results.AT_ONCE": 1,
+        "rules.ringing.FEW_CALLS": 0,
     },
     "merged": {"contract.limits.MERGED_BYTES_MAX": 60},
     "searches": {"contract.limits.LIST_LOOKED_AT_MAX": 20, "backends.composed.hiding.PAGES_MAX": 1},
