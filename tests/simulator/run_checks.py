@@ -219,7 +219,10 @@ def check_values(outcome: Outcome, history: History) -> None:
 def check_details(outcome: Outcome, history: History) -> None:
     """A failure or an answer has the same fields at each start of an attempt."""
     first: dict[tuple[str, str, int, int], Any] = {}
+    stopped = {(end.run, end.start): end.t for end in history.notes["end"] if end.is_stopped}
     for note in history.notes["sees"]:
+        if note.t > stopped.get((note.run, note.start), note.t):
+            continue  # a leftover branch begins nothing more, so its failure is not stored
         was = first.setdefault((note.run, note.name, note.life, note.attempt), note)
         has_changed = was.whole != note.whole and outcome.is_same_story(was, note)
         if has_changed and not _has_rerun_below(outcome, history, note.run):
