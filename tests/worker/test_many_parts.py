@@ -103,6 +103,14 @@ async def test_more_calls_than_waits(ff: Lab, monkeypatch: pytest.MonkeyPatch, w
         await ff.backend.execution.replay(ExecutionReplay(execution_id=run.id))
 
 
+async def test_an_undoing_does_not_read_undone_calls_again(ff: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    reads, read = [], undoing_called._undoer
+    monkeypatch.setattr(undoing_called, "_undoer", lambda *args: reads.append(args) or read(*args))
+    await ff.submit(calls, "together", 8)
+    await ff.advance(minutes=1)
+    assert len(refunded) == 8 and len(reads) <= 2 * 8
+
+
 async def test_an_undoing_goes_on_as_it_has_begun(ff: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     """An earlier release undid large maps one by one."""
     begin = undoing_called._undoer

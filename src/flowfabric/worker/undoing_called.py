@@ -38,7 +38,7 @@ from flowfabric.worker.undo import undoer_of
 from flowfabric.worker.undone import Undoer, UndoRecord, read_undoers
 
 ONE_BY_ONE_MAX: Final = 100
-"""More tasks that are undone at once make one workflow: each end of a call reads the caller's other calls."""
+"""More tasks that are undone at once make one workflow: each start of the undoing requests all calls again."""
 FORMER_TAG: Final = "flow.undoes_after"
 """On a run that undoes a called task: the id of the last one that has tried."""
 
@@ -185,12 +185,11 @@ async def undo_called(run: Attempt, called: Call, name: str) -> None:
         raise await run.pause_until(LOOK_AGAIN_S)  # such tasks undo their own deeds, or still run
 
     async def undo(number: int) -> None:
-        info = called.tasks[number]
+        info, call = called.tasks[number], called.name_task(name, number)
         try:
-            member = await _undoer(run, called, info)
-            await calls.call(
-                steps_of(run), called.name_task(name, number), lambda: (member,), RawTask(info.kind)
-            )
+            # The undoing starts again after each call, so a read for the stored ones would be quadratic.
+            members = () if call in own.steps else (await _undoer(run, called, info),)
+            await calls.call(steps_of(run), call, lambda: members, RawTask(info.kind))
         except HandlerError as error:
             failures.append(error)
 
