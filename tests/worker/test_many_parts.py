@@ -111,6 +111,16 @@ async def test_an_undoing_does_not_read_undone_calls_again(ff: Lab, monkeypatch:
     assert len(refunded) == 8 and len(reads) <= 2 * 8
 
 
+async def test_an_undoing_requests_calls_without_stored_results_again(
+    ff: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("flowfabric.worker.calls.KEPT_BYTES_MAX", 0)
+    run = await ff.submit(calls, "together", 3)
+    await ff.advance(minutes=1)
+    undoing = (await ff.client.run(run.id).describe()).undoing
+    assert (sorted(refunded), undoing.public_state) == ([0, 1, 2], "completed")
+
+
 async def test_an_undoing_goes_on_as_it_has_begun(ff: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     """An earlier release undid large maps one by one."""
     begin = undoing_called._undoer

@@ -188,7 +188,8 @@ async def undo_called(run: Attempt, called: Call, name: str) -> None:
         info, call = called.tasks[number], called.name_task(name, number)
         try:
             # The undoing starts again after each call, so a read for the stored ones would be quadratic.
-            members = () if call in own.steps else (await _undoer(run, called, info),)
+            is_stored = call in own.steps and own.large_call(call) is None
+            members = () if is_stored else (await _undoer(run, called, info),)
             await calls.call(steps_of(run), call, lambda: members, RawTask(info.kind))
         except HandlerError as error:
             failures.append(error)
