@@ -24,7 +24,6 @@ from typing import Any, ClassVar
 
 from flowfabric.chance import CHANCE
 from flowfabric.virtual_time import VirtualLoop
-from flowfabric.worker.replay.sequencer import Sequencer
 
 EPOCH_S = 1_700_000_000.0
 CALLBACKS_AT_ONCE_MAX = 100_000
@@ -302,7 +301,8 @@ class Loop(VirtualLoop):
 
 def _is_of_turn(handle: Any) -> bool:
     """Whether a worker counts the rounds before a turn. If that never ends, the worker spins, and not the scope."""
-    return getattr(handle.callback, "__func__", None) is Sequencer._count_down
+    # By name: the product may be imported only after `take_over`.
+    return getattr(handle.callback, "__qualname__", "") == "Sequencer._count_down"
 
 
 def _is_of_scope(handle: Any) -> bool:
