@@ -203,7 +203,7 @@ class Stores(http.HttpStores):
             raise reply
         if isinstance(reply, Exception):
             raise http._as_trouble(own_copy(reply), None)
-        return SimpleNamespace(status=200, reply=reply)
+        return SimpleNamespace(status=200, retry_after_s=None, reply=reply)
 
     async def _learn(self, deadline: float) -> Any:
         found = self._capabilities = self._network.capabilities
