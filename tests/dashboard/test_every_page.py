@@ -45,7 +45,7 @@ PAGES = {
     "schedules": ("weekly", ["Run now: weekly", "Pause weekly"]),
     "schedules/weekly": ("Latest runs", ["Remove"]),
     "schedules?edit=new&kind=card.charge": ("Input of each run", []),
-    "limits": ("ml over time", ["Change kind:press.print", "Close kind:press.print"]),
+    "limits": ("ml over time", ["Change kind:press.print", "Close for a while: kind:press.print"]),
     "limits/ink": ("Spent by", ["Change ink", "Reset ink"]),
     "lanes": ("Last heartbeat", ["Drain queue default", "Declare"]),
     "notices": ("Notices are not set up yet", []),

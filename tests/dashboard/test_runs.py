@@ -59,6 +59,6 @@ async def test_output_of_called_tasks(site: Site, page: Page) -> None:
     await expect(lines.filter(has_text="agent.answer")).to_contain_text("The answer is 42.")
     await expect(lines.filter(has_text="binding 2").first).to_contain_text("book.bind[1]")
     await expect(lines.filter(has_text="bill 1")).to_contain_text("book.bind[0] / invoice.render")
-    await page.get_by_role("button", name="agent.answer, Completed").click()
+    await page.get_by_role("button", name="agent.answer Completed").click()
     await expect(lines).to_contain_text(["The answer is 42."])
     await expect(lines).to_have_count(1)

@@ -129,7 +129,7 @@ async def test_a_wait_ends_with_its_answer(site: Site, page: Page) -> None:
         await expect(page.get_by_role("main")).to_contain_text("Queue default is paused")
     finally:
         await site.ff.stores.lane.set_state(LaneSetState(lane=queue, state=LaneState.ACTIVE))
-    await page.get_by_role("button", name="ink, Answered").click()
+    await page.get_by_role("button", name="ink Answered").click()
     await expect(page.get_by_role("region", name="Details of ink")).to_contain_text("Waited for a worker")
     await expect(page.locator('.bar[title^="waited for a worker"]')).to_have_count(1)
 

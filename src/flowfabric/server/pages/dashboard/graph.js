@@ -145,8 +145,9 @@ function groupView(card, flow, style, { chosen, choose }) {
   const [[worst]] = counts;
   return h("button", {
     type: "button", key: card.key, style, class: `node group ${tone(worst)}`, title: about,
-    "aria-pressed": String(chosen === card.key), "aria-label": `${name}, ${number(card.ids.length)}: ${about}`, onclick: () => choose(card, flow),
+    "aria-pressed": String(chosen === card.key), onclick: () => choose(card, flow),
   },
   h("span.name", h("span", { dir: "auto" }, name), h("b", `× ${number(card.ids.length)}`)),
-  h("small", counts.slice(0, SIGNS_MAX).map(([state, count]) => h("span.some", sign(state), number(count)))));
+  h("small", counts.slice(0, SIGNS_MAX).map(([state, count]) =>
+    h("span.some", sign(state), number(count), h("span.hidden", word(state).toLowerCase())))));
 }
