@@ -18,7 +18,7 @@ import typer
 from flowfabric.cli import output
 from flowfabric.cli.command import COMMON_OPTIONS, CONNECTION_OPTIONS, Session, make
 from flowfabric.cli.identify import resolve
-from flowfabric.cli.options import option
+from flowfabric.cli.options import command_group, option
 from flowfabric.cli.reading import read_json
 from flowfabric.cli.submitting import read_pairs
 from flowfabric.contract import wire
@@ -79,7 +79,7 @@ def add(admin: typer.Typer) -> None:
     for operation in OPERATIONS.values():
         group = groups.get(operation.concept)
         if group is None:
-            group = typer.Typer(help=CONCEPTS[operation.concept], no_args_is_help=True)
+            group = command_group(CONCEPTS[operation.concept])
             groups[operation.concept] = group
             admin.add_typer(group, name=operation.concept, rich_help_panel=PANEL)
         group.command(operation.verb.replace("_", "-"))(command_for(operation))

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import msgspec
-import typer
 
 from flowfabric.cli import output, target
 from flowfabric.cli.backing_up import back_up
@@ -27,9 +26,7 @@ Store = Annotated[
         "which `ps` does not show.",
     ),
 ]
-Partitions = Annotated[
-    int | None, typer.Option(min=1, max=65_535, metavar="NUMBER", help="For a new store; fixed for ever.")
-]
+Partitions = Annotated[int | None, option("NUMBER", "For a new store; fixed for ever.", min=1, max=65_535)]
 
 
 async def migrate(

@@ -2,23 +2,45 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+import inspect
+from collections.abc import Callable
+from functools import cache
+from typing import Annotated, Any, Final
 
 import typer
 
 from flowfabric.contract.errors import Misuse
+
+_RENAMED: Final = {"help": "description", "min": "ge", "max": "le"}
+"""Newer versions of typer deprecate the first keyword of each pair. Older ones lack the second."""
 
 
 def option(usage: str, about: str | None = None, **more: Any) -> Any:
     """Declare an option by its names and, unless it is a switch or a number, its value: `"--input -i JSON"`."""
     names = [word for word in usage.split() if word.startswith("-")]
     value = next((word for word in usage.split() if word not in names), None)
-    return typer.Option(*names, metavar=value, help=about, **more)
+    return _declare(typer.Option, *names, metavar=value, help=about, **more)
 
 
 def argument(name: str, about: str, **more: Any) -> Any:
     """Declare an argument by the name that help shows."""
-    return typer.Argument(metavar=name, help=about, **more)
+    return _declare(typer.Argument, metavar=name, help=about, **more)
+
+
+def command_group(about: str, **more: Any) -> typer.Typer:
+    """Declare a group of commands, which shows its help without arguments."""
+    return _declare(typer.Typer, help=about, no_args_is_help=True, **more)
+
+
+def _declare(kind: Callable[..., Any], *names: str, **options: Any) -> Any:
+    renamed = _find_renamed(kind)
+    return kind(*names, **{renamed.get(name, name): value for name, value in options.items()})
+
+
+@cache
+def _find_renamed(kind: Callable[..., Any]) -> dict[str, str]:
+    known = inspect.signature(kind).parameters
+    return {former: name for former, name in _RENAMED.items() if name in known}
 
 
 def milliseconds(text: str, flag: str) -> int:

@@ -19,6 +19,7 @@ from typer import core
 
 from flowfabric.cli.command import plain, with_session
 from flowfabric.cli.commands import COMMANDS, HELP, NAME, WIDTH_MAX, Command, panel
+from flowfabric.cli.options import command_group
 
 COMPLETE_VARIABLE: Final = "_FLOWFABRIC_COMPLETE"
 ADMIN: Final = "admin"
@@ -35,11 +36,10 @@ def build(only: str = "", *, operations: bool = True) -> typer.Typer:
 
     `operations` adds the operations of the contract under `admin`.
     """
-    app = typer.Typer(
+    app = command_group(
+        HELP,
         name=NAME,
-        help=HELP,
         add_completion=False,
-        no_args_is_help=True,
         pretty_exceptions_enable=False,
         rich_markup_mode=None,
         context_settings={"help_option_names": ["-h", "--help"], "max_content_width": WIDTH_MAX},
@@ -51,7 +51,7 @@ def build(only: str = "", *, operations: bool = True) -> typer.Typer:
             group = module.build(command.summary, operations=operations)
             app.add_typer(group, name=name, rich_help_panel=command.panel)
         elif command.verbs:
-            group = typer.Typer(help=command.summary, no_args_is_help=True)
+            group = command_group(command.summary)
             for verb in command.verbs.split():
                 group.command(verb)(_function(module, verb, command))
             app.add_typer(group, name=name, rich_help_panel=command.panel)

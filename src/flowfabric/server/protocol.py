@@ -122,7 +122,7 @@ class _DeadlineProtocol(HttpToolsProtocol):
             self.transport.close()
         self.parser = None  # nothing is read any more
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         if self._lingering or self._refusal is not None:
             self._body_bytes += len(data)
             if self._body_bytes > REQUEST_BYTES_MAX:
@@ -141,7 +141,7 @@ class _DeadlineProtocol(HttpToolsProtocol):
         elif self._body_bytes > REQUEST_BYTES_MAX:
             self._refuse(PayloadTooLarge(limit_bytes=REQUEST_BYTES_MAX))
 
-    def _parse(self, data: bytes) -> None:
+    def _parse(self, data: bytes | memoryview) -> None:
         """Read requests out of what arrived.
 
         One that asks for another protocol is read like any other, with its body. The parser takes all behind its head
