@@ -193,7 +193,7 @@ def check_values(outcome: Outcome, history: History) -> None:
             return False
         return all(each.state.value != "ended_success" for each in outcome.runs[note.run].attempts[:-1])
 
-    for note in history.notes["got"]:
+    for note in _until_stopped(history, "got"):
         was = latest.setdefault((note.run, note.name, note.life), note)
         if note.epoch < was.epoch:
             continue
@@ -219,16 +219,19 @@ def check_values(outcome: Outcome, history: History) -> None:
 def check_details(outcome: Outcome, history: History) -> None:
     """A failure or an answer has the same fields at each start of an attempt."""
     first: dict[tuple[str, str, int, int], Any] = {}
-    stopped = {(end.run, end.start): end.t for end in history.notes["end"] if end.is_stopped}
-    for note in history.notes["sees"]:
-        if note.t > stopped.get((note.run, note.start), note.t):
-            continue  # a leftover branch begins nothing more, so its failure is not stored
+    for note in _until_stopped(history, "sees"):
         was = first.setdefault((note.run, note.name, note.life, note.attempt), note)
         has_changed = was.whole != note.whole and outcome.is_same_story(was, note)
         if has_changed and not _has_rerun_below(outcome, history, note.run):
             history.violate(
                 f"details change: {note.name.rstrip('m0123456789.')}", (was.whole, note.whole), note.run
             )
+
+
+def _until_stopped(history: History, event: str) -> list[Any]:
+    """Leave out the notes of branches that outlast a stopped start. These begin nothing more, and get no turns."""
+    stopped = {(end.run, end.start): end.t for end in history.notes["end"] if end.is_stopped}
+    return [note for note in history.notes[event] if note.t <= stopped.get((note.run, note.start), note.t)]
 
 
 def _has_rerun_below(outcome: Outcome, history: History, run: str) -> bool:

@@ -10,10 +10,12 @@ import json
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from tests.simulator import bursts
+from flowfabric.worker.replay.sequencer import Sequencer
+from tests.simulator import bursts, loop
 from tests.simulator.planting import FAULTS, problem_of
 from tests.simulator.shrinking import shrink
 
@@ -79,6 +81,11 @@ def test_a_failure_is_shortened_and_recorded(tmp_path: Path) -> None:
 def test_each_planted_fault_fits_the_source() -> None:
     """Otherwise rewrite its entry in `planted.toml`."""
     assert {name: problem for name in FAULTS if (problem := problem_of(name))} == {}
+
+
+def test_the_loop_knows_the_countdown_of_a_turn() -> None:
+    """It goes by the name. After a renaming it would miss a worker that spins beside a scope of AnyIO."""
+    assert loop._is_of_turn(SimpleNamespace(callback=Sequencer._count_down))
 
 
 def test_shrinking_ends_where_nothing_more_can_go() -> None:
