@@ -18,11 +18,14 @@ ITEMS_MAX: Final = 16
 BY_BRANCH: Final[WeakKeyDictionary[Task, list[Any]]] = WeakKeyDictionary()
 """The coroutines that each running branch held at its creation."""
 GIVEN_UP: Final[WeakSet[Any]] = WeakSet()
+_HOLDERS: Final = (CoroutineType, list, tuple, dict)
 
 
 def note_branch(task: Task, coroutine: object) -> None:
     """Note the coroutines that a new branch holds. The loop's task factory may have wrapped its own."""
-    held = [*_find_held(coroutine), *(() if task.get_coro() is coroutine else _find_unstarted([coroutine]))]
+    held = _find_held(coroutine)
+    if task.get_coro() is not coroutine and _is_unstarted(coroutine):
+        held.append(coroutine)
     if held:
         BY_BRANCH[task] = held
         task.add_done_callback(_end_branch)
@@ -59,19 +62,20 @@ def _find_held(holder: object) -> list[Any]:
     while waiting:
         frame = getattr(waiting.pop(), "cr_frame", None)
         for value in frame.f_locals.values() if frame is not None else ():
-            new = [each for each in _find_unstarted(_items_of(value)) if each not in found]
-            found.update(dict.fromkeys(new))
-            waiting += new
+            if type(value) in _HOLDERS and value:
+                new = [each for each in _items_of(value) if _is_unstarted(each) and each not in found]
+                found.update(dict.fromkeys(new))
+                waiting += new
     return [*found]
 
 
 def _items_of(value: Any) -> Collection[Any]:
-    if type(value) not in (list, tuple, dict):
+    if inspect.iscoroutine(value):
         return (value,)
     items = cast("Collection[Any]", value.values() if type(value) is dict else value)
     return items if len(items) <= ITEMS_MAX or type(next(iter(items))) is CoroutineType else ()
 
 
-def _find_unstarted(values: Collection[Any]) -> list[Any]:
-    coroutines: list[Any] = [each for each in values if type(each) is CoroutineType]
-    return [each for each in coroutines if inspect.getcoroutinestate(each) == inspect.CORO_CREATED]
+def _is_unstarted(value: Any) -> bool:
+    is_coroutine = type(value) is CoroutineType  # `isinstance` would evaluate a lazy object
+    return is_coroutine and inspect.getcoroutinestate(cast("Any", value)) == inspect.CORO_CREATED

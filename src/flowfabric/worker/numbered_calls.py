@@ -131,7 +131,9 @@ async def _take_number(steps: Steps, plain: str, digests: Callable[[], list[str]
     A cancel frees a number only when it has reached the call. That takes longer while the call is being sent than at a
     later start, so later starts pass over the same numbers. They wait for a number that was not passed over.
     """
-    cancelled = _find_cancelled(steps, plain)
+    cancelled, kept = _find_cancelled(steps, plain), steps.journal.kept
+    if not (cancelled or steps.calls.passed_over or (kept and kept.passed_over)):
+        return unique_name(steps, plain), []
     with suppress_refusal(), suppress(Misuse):  # the call raises it again
         for _ in range(ROUNDS_BEFORE_PAUSE if cancelled and steps.sequencer.is_behind else 0):
             if all([await _has_passed_over(steps, plain, each, digests) for each in cancelled]):
@@ -155,7 +157,7 @@ def _find_cancelled(steps: Steps, plain: str) -> list[str]:
 
 async def _has_passed_over(steps: Steps, plain: str, number: str, digests: Callable[[], list[str]]) -> bool:
     calls, kept = steps.calls, steps.journal.kept
-    if not (calls.passed_over or (kept and kept.passed_over)):
+    if not (calls.passed_over or (kept and kept.passed_over)):  # a digest is costly
         return False
     names = [name_passed_over(number, digest) for digest in digests()]
     notes = (kept.steps[name].payload.data for name in names if kept and name in kept.passed_over)
