@@ -18,8 +18,8 @@ from pydantic_ai.models.openai import OpenAIChatModel, OpenAICompaction, OpenAIR
 from pydantic_ai.providers.openai import OpenAIProvider
 from structlog.testing import capture_logs
 
-from flowfabric import App, Context, StepFailed
-from flowfabric.pydantic_ai import FlowFabricDurability
+from flowfabric import App, Client, Context, StepFailed
+from flowfabric.pydantic_ai import FlowFabricDurability, units
 
 app = App("costs")
 ends: list[str] = []
@@ -178,3 +178,19 @@ async def catches(ctx: Context, agent: str) -> list[str]:
 async def test_errors_are_the_same_after_a_wait(ff, agent: str, answers: str, expected: list[str]) -> None:
     ends[:] = answers.split()
     assert (await (await ff.submit(catches, agent=agent)).result(), ends) == (expected, [])
+
+
+@app.task
+async def compacts(ctx: Context) -> None:
+    await ask(ctx, "compacts", is_in_step=False)
+    await ctx.wait_for_signal("go")
+
+
+async def test_a_compaction_outlasts_an_upgrade_of_the_library(ff, monkeypatch) -> None:
+    """Its arguments had another form in 2.85 than in 2.86."""
+    ends[:] = ["ends", "compacts", "ends", "compacts"]
+    run = await ff.submit(compacts)
+    monkeypatch.setattr(units, "_digest", lambda _: "0" * 12)
+    await run.signal("go")
+    await run.result()
+    assert ends == ["compacts"] and not [line async for line in Client(ff.backend).run(run.id).log()]

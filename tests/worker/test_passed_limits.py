@@ -16,6 +16,7 @@ from flowfabric.contract.attempt import AttemptReadLog
 from flowfabric.contract.step import StepList
 from flowfabric.testing import Lab
 from flowfabric.worker.journal import Journal
+from flowfabric.worker.replay import timers
 from flowfabric.worker.replay.timers import EXPIRED
 
 app = App("limits")
@@ -124,6 +125,24 @@ async def test_a_choice_stays(ff: Lab, how: Any) -> None:
 async def test_no_step_begins_after_its_deadline(ff: Lab) -> None:
     await (await ff.submit(chooses, how="over_at_some_places")).result()
     assert set(called) == {*"ab19"}
+
+
+@app.task
+async def too_late_in_groups(ctx: Context) -> None:
+    async def nest(depth: int) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(nest(depth - 1) if depth else ctx.step("pay", work, "pay", 0))
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(0):
+            await nest(3)
+
+
+async def test_no_step_begins_while_the_cancel_is_on_its_way(ff: Lab, monkeypatch) -> None:
+    """A held step may look at the limit just after it has fired."""
+    monkeypatch.setattr(timers, "_LOOK_EVERY_S", 0)
+    await (await ff.submit(too_late_in_groups)).result()
+    assert not called
 
 
 async def test_a_run_of_an_earlier_version_keeps_its_numbers(

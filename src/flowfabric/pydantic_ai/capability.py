@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterable, Awaitable, Callable, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import fields
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, ClassVar, Final
 
 import msgspec
@@ -20,7 +21,9 @@ from pydantic_ai.durable_exec import (
     DurabilityEngineSpec,
     conversation_id_from_run_id,
     is_non_retryable,
+    replay_scope,
 )
+from pydantic_ai.exceptions import RunTimedOut
 from pydantic_ai.external_events import ExternalEventError, ExternalEventWaiter
 from pydantic_ai.messages import AgentStreamEvent, ModelResponse, ToolCallPart
 from pydantic_ai.models import Model, ModelRequestContext
@@ -39,7 +42,8 @@ from flowfabric.worker.context import Context, SyncContext, current_context
 from flowfabric.worker.errors import Paused, PermanentError
 from flowfabric.worker.input_digests import digest_input
 from flowfabric.worker.raised import failure_behind, mark
-from flowfabric.worker.replay.by_input import end_name, next_name, take_name
+from flowfabric.worker.replay.by_input import end_name, next_name, steps_here, take_name
+from flowfabric.worker.replay.library_limits import LibraryLimit, note_step
 
 FRAME_TYPE: Final = "agent"
 _RUN_ID: Final = ContextVar[str | None]("flowfabric_agent_run", default=None)
@@ -135,13 +139,22 @@ class FlowFabricDurability(BaseDurabilityCapability[AgentDepsT]):
         """Derive it from the run's id."""
         return None if handler_here() is None else conversation_id_from_run_id(run_id)
 
+    def get_run_clock(self) -> Callable[[], datetime] | None:
+        """Return the clock for the agent's time limit."""
+        return None if handler_here() is None else partial(_read_clock, LibraryLimit(RunTimedOut))
+
     async def get_run_start_time(self, run_id: str) -> datetime | None:
-        """Keep when the agent began."""
+        """Keep when the time limit began."""
         ctx = handler_here()
         if ctx is None:
             return None
-        began: datetime = await ctx.step(next_name(f"{self.name}: begin"), _now)
-        return began
+        steps, limit, former = steps_here(), LibraryLimit.innermost(), next_name(f"{self.name}: begin")
+        if await steps.read(former) is not None:  # an earlier version has stored no expiry
+            return await ctx.step(former, _now)
+        if self._schemas is not None:  # a stored expiry would not wait for them
+            await self._schemas.build()
+        name = next_name(f"{run_id.removeprefix(f'{ctx.execution_id} ')}: time limit")
+        return _instant_of(await limit.begin(steps, name))
 
     # Runs ----------------------------------------------------------------------------------------------------------
 
@@ -161,7 +174,8 @@ class FlowFabricDurability(BaseDurabilityCapability[AgentDepsT]):
         outer = _RUN_ID.get()
         _RUN_ID.set(ctx.run_id)
         try:
-            return await super().wrap_run(ctx, handler=handler)
+            with replay_scope() if handler_here() is not None and outer is None else nullcontext():
+                return await super().wrap_run(ctx, handler=handler)
         except Exception as error:
             if handler_here() is not None and is_non_retryable(error):
                 final = PermanentError(str(error))
@@ -200,7 +214,8 @@ class FlowFabricDurability(BaseDurabilityCapability[AgentDepsT]):
         """Wait without holding anything."""
         ctx = handler_here()
         assert ctx is not None, "the agent runs in a task"
-        await ctx.sleep(next_name(f"{self.name}: wait"), max(seconds, 0))
+        note_step(steps_here(), name := next_name(f"{self.name}: wait"))
+        await ctx.sleep(name, max(seconds, 0))
 
     def external_event_waiter(self) -> ExternalEventWaiter | None:
         """Return what waits for answers from outside."""
@@ -219,6 +234,14 @@ class FlowFabricDurability(BaseDurabilityCapability[AgentDepsT]):
 
 async def _now() -> datetime:
     return datetime.now(UTC)
+
+
+def _read_clock(limit: LibraryLimit) -> datetime:
+    return datetime.now(UTC) if (at_ms := limit.read_clock()) is None else _instant_of(at_ms)
+
+
+def _instant_of(at_ms: int) -> datetime:
+    return datetime.fromtimestamp(at_ms / 1_000, UTC)
 
 
 async def _write(run: RunContext[Any], happening: AsyncIterable[AgentStreamEvent]) -> None:
@@ -252,6 +275,7 @@ async def ask_people(
             if (obstacle := _find_obstacle(name, about)) is not None:
                 ctx.log.warning(f"{name!r} is denied without a question: {obstacle}")
                 return ToolDenied(f"Nobody can approve this call: {obstacle}."), ""
+            note_step(steps_here(), name)
             answer = await ctx.wait_for_signal(name, about=about, signers=signers, timeout=timeout)
         except SignalTimeout:
             return ToolDenied("Nobody has approved this in time."), ""
@@ -303,9 +327,11 @@ class OutsideAnswer(ExternalEventWaiter):
         async def hand_on() -> JsonValue:
             return await ask(callback.token)
 
+        note_step(steps_here(), f"{key}: ask")
         answer = await self._ctx.step(f"{key}: ask", hand_on)
         if answer is not None:
             return answer
+        note_step(steps_here(), key)
         try:
             return (await callback.wait()).value
         except SignalTimeout:

@@ -23,10 +23,12 @@ from pydantic_ai.durable_exec import (
     EventStreamHandlerId,
     JournalCallableOperationBackend,
     ModelCompactMessagesId,
+    ModelCountTokensId,
     ModelRequestId,
     ResultCodec,
     RoleBasedOperationConfig,
     ToolsetCallToolId,
+    record_durable_unit,
 )
 from pydantic_ai.messages import AgentStreamEvent, ModelMessage
 from pydantic_ai.tools import RunContext
@@ -37,14 +39,17 @@ from flowfabric.pydantic_ai.costs import cost_of_recorded, spend, spending_on_fa
 from flowfabric.pydantic_ai.errors import keep_members, reraise
 from flowfabric.pydantic_ai.requests import encode_request, response_in
 from flowfabric.worker.context import Context, current_context
-from flowfabric.worker.replay.by_input import next_name
+from flowfabric.worker.replay.by_input import next_name, steps_here
+from flowfabric.worker.replay.library_limits import note_step
 from flowfabric.worker.step_records import StepFailed
+from flowfabric.worker.steps import Steps
 
 ParamsT = TypeVar("ParamsT")
 WireT = TypeVar("WireT")
 ResultT = TypeVar("ResultT")
 
 _ANY: Final[TypeAdapter[Any]] = TypeAdapter(Any)
+_DIGEST: Final = re.compile(r" [0-9a-f]{12}( \(\d+\))?$")
 _TIMES: Final = re.compile(rb'"(?:request_)?timestamp":"[^"]*"')
 
 
@@ -125,7 +130,11 @@ class Units(JournalCallableOperationBackend[None]):
         assert ctx is not None, "the agent runs in a task"
         is_request = isinstance(operation_id, ModelRequestId)
 
+        has_run = False
+
         async def unit() -> Any:
+            nonlocal has_run
+            has_run = True
             if not (is_request or isinstance(operation_id, ModelCompactMessagesId)):
                 return await body()
             try:
@@ -138,11 +147,16 @@ class Units(JournalCallableOperationBackend[None]):
             await spend(cost := cost_of_recorded(response_in(recorded), messages))
             return encode_request(recorded, messages, cost) if is_request else recorded
 
-        numbered = next_name(_fit(self._name_of(ctx, operation_id, name, cache_key)))
+        steps, step = steps_here(), _fit(next_name(_fit(self._name_of(ctx, operation_id, name, cache_key))))
+        if isinstance(operation_id, ModelCompactMessagesId | ModelCountTokensId):
+            step = _find_despite_digest(steps, step)
+        note_step(steps, step)
         try:
-            found = await ctx.step(_fit(numbered), unit)
+            found = await ctx.step(step, unit)
         except StepFailed as failed:
             reraise(failed)
+        finally:
+            record_durable_unit(executed=has_run)
         return found["recorded"] if is_request else found
 
     def _name_of(
@@ -168,6 +182,15 @@ def _fit(name: str) -> str:
     name = name.replace("\0", "\\0")
     is_short = len(name.encode()) <= limits.WAITPOINT_KEY_BYTES_MAX
     return name if is_short else f"{name[:80]} {short_name(name)}"
+
+
+def _find_despite_digest(steps: Steps, name: str) -> str:
+    """Find the stored step for work that an agent does in order. Its digest changes with pydantic-ai's version."""
+    kept, place = steps.journal.kept, _DIGEST.sub("", name)
+    if kept is None or (name in kept.steps and name not in steps.names) or not steps.sequencer.is_behind:
+        return name
+    alike = (each for each in kept.steps if each.startswith(place) and _DIGEST.sub("", each) == place)
+    return next((each for each in alike if each not in steps.names), name)
 
 
 def _run_in(cache_key: tuple[object, ...]) -> RunContext[Any] | None:

@@ -18,7 +18,7 @@ The rule:
    tries again.
 
 `sequencer` carries out 1 to 4, with `turns` and `writes`, and `failures` 5. `timers` and `interception` make events of
-timers, with `cancel_scopes` for AnyIO.
+timers, with `cancel_scopes` for AnyIO and `library_limits` for agents.
 `large_results` reads a result before its turn. `unseen` has the results that a start requests again.
 `late_cancels` lets a stored result arrive before a cancel, and `cleanups` gives a slow cancel a turn. `in_pause` has
 the timers and cancels while a pause waits for running steps.

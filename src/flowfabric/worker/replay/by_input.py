@@ -20,7 +20,7 @@ from flowfabric.worker.attempt import CURRENT, Attempt
 from flowfabric.worker.changed_steps import unique_name
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.replay.turns import PATIENCE_MAX_S
-from flowfabric.worker.steps import steps_of
+from flowfabric.worker.steps import Steps, steps_of
 from flowfabric.worker.task_output import TaskLog
 
 NOTES_MAX: Final = 1_000
@@ -169,9 +169,14 @@ async def take_name(place: str, digest: str, work: str | None = None) -> str:
 
 def next_name(name: str) -> str:
     """Number a step of work that `take_name` has named."""
+    return unique_name(steps_here(), name)
+
+
+def steps_here() -> Steps:
+    """Return the steps of the current attempt."""
     run = CURRENT.get()
     assert run is not None, "the caller runs in a task"
-    return unique_name(steps_of(run), name)
+    return steps_of(run)
 
 
 def end_name(name: str) -> None:

@@ -22,6 +22,7 @@ from flowfabric.worker.held_calls import note_branch
 from flowfabric.worker.in_step import is_in_step
 from flowfabric.worker.replay.cancel_scopes import expire, is_of_scopes, sets_deadline
 from flowfabric.worker.replay.failures import is_retrieved
+from flowfabric.worker.replay.library_limits import find_awaiting
 from flowfabric.worker.replay.outside_steps import is_out_of_time, is_own_code
 from flowfabric.worker.replay.timers import find_setter, site_of
 from flowfabric.worker.steps import steps_of
@@ -117,7 +118,8 @@ def _set_timer(
     if is_scope and not (sets_deadline(caller) and _is_own_limit(run, caller)):
         return schedule(*args, **options)
     if (site := site_of(traceback.walk_stack(caller))) is None:
-        return schedule(*args, **options)
+        limit = find_awaiting(caller)
+        return schedule(*args, **options) if limit is None else limit.catch(args[0], partial(*args[1:]))
     when, callback, *arguments = args
     has_passed = _sets_limit(caller) and when <= loop.time()
     later = None if has_passed else partial(schedule, when, **options)

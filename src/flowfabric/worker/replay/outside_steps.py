@@ -54,7 +54,8 @@ def warn_if_cut_off(
         return
     branches = run.branches or {}
     above = set(with_creators(branches, waiting))
-    if lines := [timer.site.line for timer in limits if timer.task in above and not timer.site.is_sleep]:
+    sites = [timer.site for timer in limits if timer.task in above]
+    if lines := [site.line for site in sites if not site.is_sleep and site.raises is None]:
         place = f" in line {max(lines)}" if max(lines) else ""
         TaskLog(run).warning(
             f"the time limit{place} does not count while the run waits for {name!r}: pass `timeout` to the wait, or "

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from flowfabric.contract.relations import called_by
 from flowfabric.contract.step import StepDone, StepInfo, name_came
 from flowfabric.deadlines import cancels_of
-from flowfabric.worker.branches import start_aside
+from flowfabric.worker.branches import Task, start_aside
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.leases import DRAINING
 from flowfabric.worker.replay.in_pause import InPause
@@ -54,6 +54,7 @@ CALL_ROUNDS_MAX: Final = 20
 """Instant calls in a row that a turn waits for. A handler may make them until it gets that very turn."""
 
 Value = TypeVar("Value")
+Schedule = Callable[..., asyncio.Handle]
 _IS_INSTANT: Final = ContextVar("flowfabric_is_instant", default=False)
 
 
@@ -308,13 +309,13 @@ class Sequencer:
         return any(self.timers.find_set())
 
     def set_timer(
-        self, site: Site, callback: partial[object], schedule: Callable[..., asyncio.Handle] | None
+        self, site: Site, callback: partial[object], schedule: Schedule | None, task: Task | None = None
     ) -> asyncio.Handle:
         """Set a timer. If it expired at an earlier start, it fires in its stored turn instead of at its time.
 
         A limit that has passed has no `schedule`. It is due at once.
         """
-        timer = self.timers.add(site, callback, has_passed=schedule is None)
+        timer = self.timers.add(site, callback, task or asyncio.current_task(), has_passed=schedule is None)
         timer.idle_s = self._idle_s
         timer.handle = (schedule or self._run.loop.call_soon)(self._fall_due, timer)
         self._replay_timer(timer)

@@ -17,6 +17,7 @@ import msgspec
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.step import NOTE, StepDone, StepInfo
 from flowfabric.deadlines import is_in_cancelled_scope
+from flowfabric.worker.branches import ROUNDS_BEFORE_PAUSE, Task
 from flowfabric.worker.held_calls import give_up
 from flowfabric.worker.replay.cancel_scopes import SUFFIX, expire, is_of_scopes
 from flowfabric.worker.replay.influence import Influence
@@ -56,6 +57,8 @@ class Site(NamedTuple):
     """Empty for a task that runs `asyncio.sleep` or `asyncio.wait_for` directly."""
     line: int
     is_sleep: bool
+    raises: type[TimeoutError] | None = None
+    """The error of a library's limit. That has a name in the place of a function."""
 
 
 class Timer(msgspec.Struct, eq=False, weakref=True):
@@ -108,11 +111,11 @@ class Timers:
         self._counts: Final[Counter[str]] = Counter()
         self.influence: Final = Influence()
 
-    def add(self, site: Site, callback: partial[object], *, has_passed: bool) -> Timer:
-        """Number a new timer of the current task."""
+    def add(self, site: Site, callback: partial[object], task: Task | None, *, has_passed: bool) -> Timer:
+        """Number a new timer of a task."""
         self._counts[site.function] += 1
         timer_id = (site.function, self._counts[site.function])
-        self._all.add(timer := Timer(timer_id, site, asyncio.current_task(), callback, has_passed=has_passed))
+        self._all.add(timer := Timer(timer_id, site, task, callback, has_passed=has_passed))
         timer.pass_influence = partial(self.influence.pass_on, timer.task, self.influence.take())
         if has_passed:
             self._passed.append(timer)
@@ -137,7 +140,7 @@ class Timers:
     async def wait_for_passed(self, gives_up: Callable[[], bool] = bool) -> bool:
         """Wait until the limits have fired that had passed when they were entered, and say whether they have.
 
-        They often cancel the caller.
+        They often cancel the caller. Through task groups that takes some rounds of the event loop.
         """
         while self._passed:
             if not self._passed[0].is_set:
@@ -145,7 +148,10 @@ class Timers:
             elif gives_up():
                 return False
             else:
+                timer = self._passed[0]
                 await asyncio.sleep(_LOOK_EVERY_S)  # a handle has no callback for its cancel
+                for _ in range(ROUNDS_BEFORE_PAUSE if timer.has_fired else 0):
+                    await asyncio.sleep(0)
         return True
 
 
@@ -187,7 +193,7 @@ def timer_behind(error: BaseException, expired: Sequence[Timer]) -> Timer | None
     """Return the time limit that raised an error: the raising frame refers to it. Else the latest one of its line."""
     frames = [*traceback.walk_tb(error.__traceback__)][::-1] if isinstance(error, TimeoutError) else []
     if (site := site_of(frames)) is None:
-        return None
+        return next((each for each in reversed(expired) if isinstance(error, each.site.raises or ())), None)
     objects = {*map(id, frames[0][0].f_locals.values())}
     found = [each for each in expired if each.is_among(objects)] or [
         each for each in expired if each.site == site
