@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from flowfabric.deadlines import within
-from flowfabric.worker.replay.failures import is_retrieved
+from flowfabric.worker.branches import is_retrieved
 from flowfabric.worker.replay.timers import Timer, site_of, timer_behind
 
 CHECKED = {(3, 11), (3, 12), (3, 13), (3, 14), (3, 15)}

@@ -43,6 +43,15 @@ def with_creators(branches: Branches | None, tasks: Iterable[Task | None]) -> li
     return [*found]
 
 
+def is_retrieved(task: Task | None) -> bool:
+    """Say whether the outcome of a finished task was read, or is no exception.
+
+    This tells a branch that handles a failure from one that merely runs after it. asyncio keeps the fact only for its
+    warning "exception was never retrieved". Without the attribute a failure counts as handled, so no decision changes.
+    """
+    return not getattr(task, "_log_traceback", False)
+
+
 def stop(tasks: Iterable[Task]) -> None:
     """Cancel branches for a pause, in the order of `with_creators`.
 

@@ -18,7 +18,8 @@ The rule:
    tries again.
 
 `sequencer` carries out 1 to 4, with `turns` and `writes`, and `failures` 5. `timers` and `interception` make events of
-timers, with `cancel_scopes` for AnyIO and `library_limits` for agents.
+timers, with `cancel_scopes` for AnyIO and `library_limits` for agents. `clock_watches` is for code that
+reads a clock after a timer.
 `large_results` reads a result before its turn. `unseen` has the results that a start requests again.
 `late_cancels` lets a stored result arrive before a cancel, and `cleanups` gives a slow cancel a turn. `in_pause` has
 the timers and cancels while a pause waits for running steps.
@@ -28,7 +29,7 @@ ends the waits of one that does. `first` is `ctx.first`.
 `detours` keeps the numbered names after a forgotten failure from going to other work; `influence` leaves out the
 branches that it has not reached, and `failed_branches` adds the calls beside a branch that has failed outside of steps.
 
-One private attribute of asyncio is read, in `failures.is_retrieved`. `timers.site_of` reads frames, because released
+One private attribute of asyncio is read, in `branches.is_retrieved`. `timers.site_of` reads frames, because released
 journals name timers after the function that set them, and `timers.timer_behind` the locals of the frame that raised a
 timeout. `interception` knows by its caller's frame that a limit reads the clock.
 `tests/worker/test_asyncio_internals.py` names the versions of Python on which these hold.

@@ -20,6 +20,7 @@ from flowfabric.worker.attempt import CURRENT, Attempt
 from flowfabric.worker.changed_steps import unique_name
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.replay.turns import PATIENCE_MAX_S
+from flowfabric.worker.step_records import name_given_up
 from flowfabric.worker.steps import Steps, steps_of
 from flowfabric.worker.task_output import TaskLog
 
@@ -38,6 +39,8 @@ class _Note(msgspec.Struct, frozen=True, array_like=True):
     """Another step of its place was under way."""
     former_try: str = ""
     """The name under which the same work has failed just before."""
+    repeats_cuts: bool = False
+    """A time limit that has cut that try off does so again. Earlier versions leave it out: idle limits did not."""
 
 
 class NamesByInput:
@@ -68,7 +71,10 @@ class NamesByInput:
             self._free[note.place][note.name] = note.digest
             self._variants[note.place, note.digest.partition(" ")[0]].add(note.digest)
             self._is_concurrent |= note.is_concurrent
-            if note.former_try in self._free[note.place] and note.former_try not in kept.steps:
+            is_cut_off = note.repeats_cuts and name_given_up(note.former_try, 1) in kept.steps
+            if note.former_try in self._free[note.place] and not (
+                note.former_try in kept.steps or is_cut_off
+            ):
                 # That failure is forgotten, but this try may have succeeded.
                 del self._free[note.place][note.former_try]
                 self._steps.calls.take(note.former_try)
@@ -137,7 +143,8 @@ class NamesByInput:
             )
         self._notes += 1
         if self._notes <= NOTES_MAX:
-            note = _Note(place, name, digest, bool(others), self._last_tries.get((place, work, digest), ""))
+            former = self._last_tries.get((place, work, digest), "")
+            note = _Note(place, name, digest, bool(others), former, repeats_cuts=True)
             payload = Payload(msgspec.json.encode(note), JSON_CONTENT_TYPE)
             entry = StepDone(name=INPUT + short_name(name), payload=payload)
             self._steps.sequencer.store(entry, is_event=False).add_done_callback(drop_error)

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Final
 from flowfabric.contract.flow_graph import FlowMember
 from flowfabric.contract.relations import called_by
 from flowfabric.worker.answers import SignalTimeout
-from flowfabric.worker.branches import Task
+from flowfabric.worker.branches import Task, is_retrieved
 from flowfabric.worker.call_names import Use
 from flowfabric.worker.errors import PauseRequested, PermanentError
 from flowfabric.worker.leases import DRAINING
 from flowfabric.worker.replay.detours import BESIDE_FAILURE
-from flowfabric.worker.replay.failures import errors_in, is_retrieved
+from flowfabric.worker.replay.failures import errors_in
 from flowfabric.worker.step_records import StepFailed, TooLateAgain
 
 if TYPE_CHECKING:

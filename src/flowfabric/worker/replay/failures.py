@@ -14,6 +14,7 @@ from flowfabric.contract.step import StepDone
 from flowfabric.deadlines import cancels_of, drop_error
 from flowfabric.worker.answers import SignalTimeout
 from flowfabric.worker.attempt import Attempt, handled_error
+from flowfabric.worker.branches import is_retrieved
 from flowfabric.worker.errors import parts_of
 from flowfabric.worker.in_step import is_in_step
 from flowfabric.worker.journal import Journal, StoredJournal
@@ -239,15 +240,6 @@ class Failures:
             name for cause, name in causes[min(first, replayed) : since] if not isinstance(cause, StepFailed)
         ]
         return names + [name for _, name in causes[since:]]
-
-
-def is_retrieved(task: asyncio.Task[Any] | None) -> bool:
-    """Say whether the outcome of a finished task was read, or is no exception.
-
-    This tells a branch that handles a failure from one that merely runs after it. asyncio keeps the fact only for its
-    warning "exception was never retrieved". Without the attribute a failure counts as handled, so no decision changes.
-    """
-    return not getattr(task, "_log_traceback", False)
 
 
 def is_of_steps(error: BaseException) -> bool:

@@ -17,13 +17,12 @@ from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
 from flowfabric.worker.attempt import HANDLED, Attempt, handled_error
-from flowfabric.worker.branches import INTERCEPTED
+from flowfabric.worker.branches import INTERCEPTED, is_retrieved
 from flowfabric.worker.held_calls import note_branch
 from flowfabric.worker.in_step import is_in_step
 from flowfabric.worker.replay.cancel_scopes import expire, is_of_scopes, sets_deadline
-from flowfabric.worker.replay.failures import is_retrieved
 from flowfabric.worker.replay.library_limits import find_awaiting
-from flowfabric.worker.replay.outside_steps import is_out_of_time, is_own_code
+from flowfabric.worker.replay.outside_steps import find_wait_without_time, is_own_code
 from flowfabric.worker.replay.timers import find_setter, site_of
 from flowfabric.worker.steps import steps_of
 
@@ -65,8 +64,8 @@ def _create_task(
         task = create(*args, **options)
     finally:
         HANDLED.reset(former)
-    if run.lease.lease_epoch > 1 and is_out_of_time(sys._getframe(1)):  # pyright: ignore[reportPrivateUsage] -- documented
-        run.ran_out_of_time = True
+    if run.lease.lease_epoch > 1 or (run.steps is not None and run.steps.sequencer.expired):
+        _note_if_out_of_time(run, sys._getframe(1))  # pyright: ignore[reportPrivateUsage] -- documented
     if run.branches is None:
         run.branches = WeakKeyDictionary()
     run.branches[task] = asyncio.current_task(run.loop)
@@ -76,6 +75,13 @@ def _create_task(
     run.open_branches += 1
     task.add_done_callback(partial(_has_ended, run))
     return task
+
+
+def _note_if_out_of_time(run: Attempt, creator: FrameType) -> None:
+    if (caller := find_wait_without_time(creator)) is not None:
+        run.ran_out_of_time |= run.lease.lease_epoch > 1
+        sequencer = steps_of(run).sequencer
+        sequencer.watches.note_no_time(sequencer.expired, site_of(traceback.walk_stack(caller)))
 
 
 def _has_ended(run: Attempt, branch: asyncio.Task[Any]) -> None:
@@ -124,4 +130,8 @@ def _set_timer(
     has_passed = _sets_limit(caller) and when <= loop.time()
     later = None if has_passed else partial(schedule, when, **options)
     fire: partial[Any] = partial(expire, callback.__self__) if is_scope else partial(callback, *arguments)
-    return steps_of(run).sequencer.set_timer(site, fire, later)
+    if not (sequencer := steps_of(run).sequencer).watches.take(site):
+        return sequencer.set_timer(site, fire, later)
+    if site.is_sleep:
+        raise TimeoutError
+    return loop.call_soon(fire)

@@ -81,11 +81,12 @@ def package_of(handler: Task) -> str:
     return next((each for each in modules if not each.startswith("flowfabric.")), "").partition(".")[0]
 
 
-def is_out_of_time(creator: FrameType) -> bool:
-    """Say whether `asyncio.wait_for` creates a task with no time left. It cancels that unstarted, and sets no timer."""
+def find_wait_without_time(creator: FrameType) -> FrameType | None:
+    """Return the frame of an `asyncio.wait_for` that has no time. It cancels its new task, and sets no timer."""
     frames = (frame for frame, _ in islice(traceback.walk_stack(creator), _FRAMES_TO_WAIT_FOR))
-    seconds = next((frame.f_locals["timeout"] for frame in frames if frame.f_code is _WAIT_FOR), None)
-    return seconds is not None and seconds <= 0
+    found = next((frame for frame in frames if frame.f_code is _WAIT_FOR), None)
+    seconds = found.f_locals["timeout"] if found is not None else None
+    return found if seconds is not None and seconds <= 0 else None
 
 
 def _work_of(task: Task, app: str, *, is_main: bool, has_waiting_branch: bool) -> str:

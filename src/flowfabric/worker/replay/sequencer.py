@@ -20,8 +20,9 @@ from flowfabric.deadlines import cancels_of
 from flowfabric.worker.branches import Task, start_aside
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.leases import DRAINING
+from flowfabric.worker.replay.clock_watches import ClockWatches
 from flowfabric.worker.replay.in_pause import InPause
-from flowfabric.worker.replay.timers import Site, Timer, TimerId, Timers, entry_of, timers_in
+from flowfabric.worker.replay.timers import Site, Timer, TimerId, Timers, entry_of, marked_in, timers_in
 from flowfabric.worker.replay.turns import (
     NEW,
     PATIENCE_MAX_S,
@@ -91,6 +92,7 @@ class Sequencer:
         self._calls: list[asyncio.Future[None]] = []
         """Their returns in a concurrent handler, in the order of their beginning."""
         self.timers: Final = Timers()
+        self.watches: Final = ClockWatches()
         self.in_pause: Final = InPause(steps)
         self._stored_timers: dict[TimerId, tuple[Turn, str]] = {}
         self._due: deque[Timer] = deque()
@@ -124,6 +126,7 @@ class Sequencer:
         self._is_loaded = True
         expected = expect_steps(kept)
         for entry in kept.timers:
+            self.watches.marked.update(marked_in(entry))
             for position, timer_id in enumerate(timers_in(entry)):
                 turn = (0, stored_turn(entry)[1] - 1, position)  # just before the rest of the entry's turn
                 self._stored_timers[timer_id] = (turn, entry.name)
@@ -328,6 +331,8 @@ class Sequencer:
 
         def fire(_: object) -> None:
             self.causes.append((timer, entry))
+            if timer.id in self.watches.marked:
+                self.watches.replay(timer, self._let_handler_run())
             timer.fire()
 
         self._is_sequential = False
@@ -534,7 +539,8 @@ class Sequencer:
         steps = [step for step, _ in batch if step is not None]
         if written := len(self.expired):
             name = f"{self._run.lease.lease_epoch}.{next(self._tickets)}"
-            entry = entry_of(name, self.expired, counts_passed=self._journal.counts_passed_limits)
+            marked = self.watches.find_marked(self.expired)
+            entry = entry_of(name, self.expired, marked, counts_passed=self._journal.counts_passed_limits)
             self.causes += [(timer, entry.name) for timer in self.expired]
             self.causes += [(self.expired[-1], step.name) for step in steps if is_given_up(step.name)]
             self.open_entries.append(entry.name)

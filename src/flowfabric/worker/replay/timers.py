@@ -201,12 +201,18 @@ def timer_behind(error: BaseException, expired: Sequence[Timer]) -> Timer | None
     return found[-1] if found else None
 
 
-def entry_of(name: str, timers: Sequence[Timer], *, counts_passed: bool) -> StepDone:
-    """Encode expired timers in their order; consecutive ones of a function form one range."""
+def entry_of(
+    name: str, timers: Sequence[Timer], marked: Sequence[TimerId], *, counts_passed: bool
+) -> StepDone:
+    """Encode expired timers in their order; consecutive ones of a function form one range.
+
+    A mark of `clock_watches` is an empty range, which earlier versions pass over.
+    """
     runs = groupby(enumerate(timer.id for timer in timers), lambda each: (each[1][0], each[1][1] - each[0]))
     ranges = [
         (site, numbers[0], numbers[-1]) for (site, _), run in runs if (numbers := [n for _, (_, n) in run])
     ]
+    ranges += [(site, number + 1, number) for site, number in marked]
     data = msgspec.json.encode([_COUNTS_PASSED, *ranges] if counts_passed else ranges)
     return StepDone(name=EXPIRED + name, payload=Payload(data, NOTE))
 
@@ -214,6 +220,11 @@ def entry_of(name: str, timers: Sequence[Timer], *, counts_passed: bool) -> Step
 def counts_passed_limits(entry: StepInfo) -> bool:
     """Say whether limits that had passed have numbers in an entry. Up to commit c395e9e they had none."""
     return _COUNTS_PASSED in _RANGES.decode(entry.payload.data)
+
+
+def marked_in(entry: StepInfo) -> list[TimerId]:
+    """Decode the marks of an entry."""
+    return [(site, last) for site, first, last in _RANGES.decode(entry.payload.data) if first > last > 0]
 
 
 def timers_in(entry: StepInfo) -> list[TimerId]:
