@@ -1,21 +1,22 @@
-"""`timeout=` of an agent decides the same at each start of the task, and begins anew with each attempt."""
+"""The time limits of an agent and of its requests decide the same at each start of the task."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import UTC, datetime
 
 import pytest
 from pydantic_ai import Agent, ModelHTTPError, ModelRateLimitError, Tool
-from pydantic_ai.capabilities import RetryOnModelErrors
-from pydantic_ai.exceptions import RunTimedOut
+from pydantic_ai.capabilities import ModelFallback, RetryOnModelErrors
+from pydantic_ai.exceptions import ModelRequestTimeout, RunTimedOut
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
 from flowfabric import App, Client, Context
 from flowfabric.pydantic_ai import FlowFabricDurability
+from flowfabric.pydantic_ai.request_limits import RequestLimit
 
 app = App("agents")
 begun: Counter[str] = Counter()
@@ -163,3 +164,45 @@ async def was_under_way(ctx: Context) -> str:
 
 async def test_a_run_of_an_earlier_version_keeps_its_deadline(ff) -> None:
     assert await (await ff.submit(was_under_way)).result() == "late"
+
+
+async def spare(*_) -> ModelResponse:
+    return ModelResponse(parts=[TextPart(await work("spare"))])
+
+
+SPARE = FunctionModel(spare)
+HASTY = {
+    "alone": Agent(
+        FunctionModel(answer, model_name="slow"), name="hasty", capabilities=[FlowFabricDurability()]
+    ),
+    "with a spare": Agent(
+        FunctionModel(answer),
+        name="hasty",
+        capabilities=[FlowFabricDurability(models={"spare": SPARE}), ModelFallback(SPARE)],
+    ),
+}
+
+
+@app.task
+async def asks_hastily(ctx: Context, how: str) -> None:
+    began = asyncio.get_running_loop().time()
+    try:
+        found = (await HASTY[how].run("hangs", model_settings={"request_timeout": 60})).output
+    except ModelRequestTimeout as error:
+        found = f"{error.model_name} after {error.timeout}"
+    seen.append((found, asyncio.get_running_loop().time() - began >= 60))
+    await ctx.sleep("rest", "1h")
+
+
+@pytest.mark.parametrize(
+    ("how", "end", "is_stored_as_cancel"),
+    [("alone", "slow after 60", False), ("with a spare", "spare", False), ("with a spare", "spare", True)],
+)
+async def test_a_request_times_out_again_at_once(ff, monkeypatch, how, end, *, is_stored_as_cancel) -> None:
+    """Earlier versions have stored a cancel, as this one does if the time runs out while an answer is stored."""
+    if is_stored_as_cancel:
+        monkeypatch.setattr(RequestLimit, "inside_step", lambda _: nullcontext())
+    run = await ff.submit(asks_hastily, how=how)
+    await run.result()
+    assert seen == [(end, True), (end, False)]
+    assert set(begun.values()) == {1} and await log_of(ff, run) == []

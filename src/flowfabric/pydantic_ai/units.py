@@ -37,6 +37,7 @@ from flowfabric.contract import limits
 from flowfabric.contract.step import short_name
 from flowfabric.pydantic_ai.costs import cost_of_recorded, spend, spending_on_failure
 from flowfabric.pydantic_ai.errors import keep_members, reraise
+from flowfabric.pydantic_ai.request_limits import RequestLimit
 from flowfabric.pydantic_ai.requests import encode_request, response_in
 from flowfabric.worker.context import Context, current_context
 from flowfabric.worker.replay.by_input import next_name, steps_here
@@ -128,9 +129,8 @@ class Units(JournalCallableOperationBackend[None]):
         """Run an operation once, and return what was kept of it afterwards."""
         ctx = handler_here()
         assert ctx is not None, "the agent runs in a task"
-        is_request = isinstance(operation_id, ModelRequestId)
-
-        has_run = False
+        is_request, has_run = isinstance(operation_id, ModelRequestId), False
+        limit = _limit_of(cache_key) if is_request else RequestLimit("", {})
 
         async def unit() -> Any:
             nonlocal has_run
@@ -138,8 +138,9 @@ class Units(JournalCallableOperationBackend[None]):
             if not (is_request or isinstance(operation_id, ModelCompactMessagesId)):
                 return await body()
             try:
-                async with spending_on_failure():
-                    recorded = await body()
+                with limit.inside_step():
+                    async with spending_on_failure():
+                        recorded = await body()
             except Exception as error:
                 keep_members(error)
                 raise
@@ -152,7 +153,8 @@ class Units(JournalCallableOperationBackend[None]):
             step = _find_despite_digest(steps, step)
         note_step(steps, step)
         try:
-            found = await ctx.step(step, unit)
+            with limit.around_step():
+                found = await ctx.step(step, unit)
         except StepFailed as failed:
             reraise(failed)
         finally:
@@ -191,6 +193,12 @@ def _find_despite_digest(steps: Steps, name: str) -> str:
         return name
     alike = (each for each in kept.steps if each.startswith(place) and _DIGEST.sub("", each) == place)
     return next((each for each in alike if each not in steps.names), name)
+
+
+def _limit_of(cache_key: tuple[Any, ...]) -> RequestLimit:
+    model_id, _, settings, *_ = cache_key
+    run = _run_in(cache_key)
+    return RequestLimit(model_id or (run.model.model_name if run is not None else ""), settings or {})
 
 
 def _run_in(cache_key: tuple[object, ...]) -> RunContext[Any] | None:
