@@ -372,6 +372,9 @@ def draw_hammered(seed: str, kinds: list[str], items: list[str]) -> list[Event]:
         return []
     drawer = Drawer(chance, kinds, [*items, "call", "wait"])
     run = {"act": "submit", "id": "h", "namespace": "default", "kind": "retried", "plan": drawer.plan(1, "")}
+    for each in run["plan"][0].get("items", ()):
+        if each.get("how") == "submit":  # beside another use of its task it needs a name
+            each.pop("unnamed", None)
     run["plan"].insert(0, drawer.item("call", "h", 0))
     if chance.random() < 0.5:
         plans = [drawer.plan(1, f"m{member}.") for member in range(3)]
