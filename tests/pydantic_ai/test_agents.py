@@ -9,9 +9,16 @@ from typing import Any
 
 import msgspec
 import pytest
-from pydantic_ai import Agent, ModelHTTPError, ModelRateLimitError, UsageLimits
-from pydantic_ai.capabilities import HandleDeferredToolCalls
+from pydantic_ai import Agent, FunctionToolset, ModelHTTPError, ModelRateLimitError, UsageLimits
+from pydantic_ai.capabilities import (
+    AbstractCapability,
+    DynamicCapability,
+    HandleDeferredToolCalls,
+    Toolset,
+    durable_operation,
+)
 from pydantic_ai.messages import ModelMessage, ModelResponse, TextPart, ToolCallPart, ToolReturnPart
+from pydantic_ai.models import ModelRequestContext
 from pydantic_ai.models.function import AgentInfo, DeltaToolCall, FunctionModel
 from pydantic_ai.tools import DeferredToolRequests, RunContext
 
@@ -234,6 +241,39 @@ async def test_what_no_retry_mends_ends_the_run_at_once(ff) -> None:
     assert len(await run.attempts()) == 1
     with pytest.raises(TaskFailed, match="make the task async"):
         await (await ff.submit(plain)).result()
+
+
+class Summaries(AbstractCapability):
+    """A hook that pays for something before each request."""
+
+    id = "summaries"
+
+    @durable_operation(name="summarise")
+    async def before_model_request(
+        self, ctx: RunContext, request_context: ModelRequestContext
+    ) -> ModelRequestContext:
+        done["summarised"] += 1
+        return request_context
+
+
+def look_up() -> str:
+    return "sun"
+
+
+dynamic = DynamicCapability(lambda _: Toolset(FunctionToolset([look_up], id="tools")), id="dynamic")
+summariser = Agent("test", name="summariser", capabilities=[FlowFabricDurability(), Summaries(), dynamic])
+
+
+@app.task
+async def summarises(ctx: Context) -> None:
+    await summariser.run("weather?")
+    await ctx.sleep("a while", "1h")
+
+
+async def test_a_durable_hook_runs_once_beside_dynamic_tools(ff) -> None:
+    """Their definitions have another random id at each start."""
+    await (await ff.submit(summarises)).result()
+    assert done["summarised"] == 2
 
 
 # Agents in agents, and answers from outside ---------------------------------------------------------------------------

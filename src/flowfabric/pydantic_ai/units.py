@@ -18,19 +18,21 @@ from typing import Any, Final, TypeVar, cast
 from pydantic import TypeAdapter
 from pydantic_ai.durable_exec import (
     BoundDurableOperation,
+    CapabilityOperationId,
     DurableOperation,
     DurableOperationId,
     EventStreamHandlerId,
     JournalCallableOperationBackend,
     ModelCompactMessagesId,
     ModelCountTokensId,
+    ModelRequestContextProjection,
     ModelRequestId,
     ResultCodec,
     RoleBasedOperationConfig,
     ToolsetCallToolId,
     record_durable_unit,
 )
-from pydantic_ai.messages import AgentStreamEvent, ModelMessage
+from pydantic_ai.messages import AgentStreamEvent, ModelMessage, ModelResponse
 from pydantic_ai.tools import RunContext
 
 from flowfabric.contract import limits
@@ -149,7 +151,7 @@ class Units(JournalCallableOperationBackend[None]):
             return encode_request(recorded, messages, cost) if is_request else recorded
 
         steps, step = steps_here(), _fit(next_name(_fit(self._name_of(ctx, operation_id, name, cache_key))))
-        if isinstance(operation_id, ModelCompactMessagesId | ModelCountTokensId):
+        if _is_in_order(operation_id, cache_key):
             step = _find_despite_digest(steps, step)
         note_step(steps, step)
         try:
@@ -186,8 +188,16 @@ def _fit(name: str) -> str:
     return name if is_short else f"{name[:80]} {short_name(name)}"
 
 
+def _is_in_order(operation_id: DurableOperationId, cache_key: tuple[Any, ...]) -> bool:
+    """Say whether an operation belongs to the agent's next request: a compaction, a count, or a durable hook."""
+    if not isinstance(operation_id, CapabilityOperationId):
+        return isinstance(operation_id, ModelCompactMessagesId | ModelCountTokensId)
+    arguments = [each for each in cache_key[1].values() if not isinstance(each, ModelResponse)]
+    return len(arguments) == 1 and isinstance(arguments[0], ModelRequestContextProjection)
+
+
 def _find_despite_digest(steps: Steps, name: str) -> str:
-    """Find the stored step for work that an agent does in order. Its digest changes with pydantic-ai's version."""
+    """Find the stored step for such work. Its digest changes with pydantic-ai's version, and with dynamic tools."""
     kept, place = steps.journal.kept, _DIGEST.sub("", name)
     if kept is None or (name in kept.steps and name not in steps.names) or not steps.sequencer.is_behind:
         return name
