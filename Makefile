@@ -35,7 +35,7 @@ LOWEST_EXTRAS := otel postgres pydantic sentry sso valkey
 NEWEST := build/newest
 NEWEST_PYTHON ?= python3.15
 # Django 6 needs a newer Python than the other tests may have.
-NEWEST_TESTS := tests/client/test_greenlets.py tests/langgraph/test_random_graphs.py \
+NEWEST_TESTS := tests/client/test_greenlets.py tests/langgraph/test_random_graphs.py tests/langgraph/test_time_limits.py \
 	tests/web/test_django.py::test_the_page_works $(patsubst %,tests/worker/test_%.py,\
 	anyio asyncio_internals cancelled_worker failures first first_checked newer_pythons outside_steps passed_limits paused_branches \
 	random_branches random_handlers random_timing returned signature)

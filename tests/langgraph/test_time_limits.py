@@ -98,3 +98,30 @@ async def test_graphs_end_alike(ff, seed: int) -> None:
     await run.result()
     assert seen == 3 * seen[:1]
     assert not [line.text async for line in Client(ff.backend).run(run.id).log()]
+
+
+async def hang_once(state: State) -> State:
+    begun["hang"] += 1
+    await asyncio.sleep(60 if begun["hang"] == 1 else 1)  # sleeps: by virtual time
+    return {"found": ["done"]}
+
+
+@app.task(retries=1)
+async def fails_of_its_limit(ctx: Context, limit: int, cleanup: str) -> list[str]:
+    graph = StateGraph(State).add_node("hang", once(hang_once), timeout=LIMITS[limit]).add_edge(START, "hang")
+    compiled = graph.compile()
+    compiled.step_timeout = None if limit else 5
+    try:
+        return (await compiled.ainvoke({"found": []}))["found"]
+    except Exception:
+        if cleanup:
+            await ctx.step("tell", asyncio.sleep, 0)
+        if cleanup == "and a wait":
+            await ctx.sleep("rest", 1)
+        raise
+
+
+@pytest.mark.parametrize("cleanup", ["", "a step", "and a wait"])
+@pytest.mark.parametrize("limit", range(3))
+async def test_a_timeout_that_ends_the_attempt_is_forgotten(ff, limit: int, cleanup: str) -> None:
+    assert await (await ff.submit(fails_of_its_limit, limit, cleanup)).result() == ["done"]

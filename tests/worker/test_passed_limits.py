@@ -230,3 +230,19 @@ async def test_a_pause_does_not_wait_for_a_limit_that_stands_still(ff: Lab, orde
     await ff.advance(seconds=10)
     assert await run.state == "completed"
     assert called == Counter(a=new == "step")
+
+
+@app.task
+async def polls_after_a_timeout(ctx: Context) -> None:
+    with suppress(TimeoutError):
+        await asyncio.wait_for(ctx.step("a", work, "a", 9), 1)
+    asyncio.get_running_loop().call_later(1, (event := asyncio.Event()).set)
+    chosen.append(await asyncio.wait_for(event.wait(), 5))
+    with suppress(TimeoutError):
+        await asyncio.wait_for(asyncio.Event().wait(), 0)
+    await ctx.sleep("once more", "1h")
+
+
+async def test_a_wait_without_time_says_nothing_of_earlier_limits(ff: Lab) -> None:
+    await (await ff.submit(polls_after_a_timeout)).result()
+    assert chosen == [True, True]

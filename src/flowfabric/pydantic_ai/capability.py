@@ -148,13 +148,13 @@ class FlowFabricDurability(BaseDurabilityCapability[AgentDepsT]):
         ctx = handler_here()
         if ctx is None:
             return None
-        steps, limit, former = steps_here(), LibraryLimit.innermost(), next_name(f"{self.name}: begin")
+        steps, former = steps_here(), next_name(f"{self.name}: begin")
         if await steps.read(former) is not None:  # an earlier version has stored no expiry
             return await ctx.step(former, _now)
         if self._schemas is not None:  # a stored expiry would not wait for them
             await self._schemas.build()
         name = next_name(f"{run_id.removeprefix(f'{ctx.execution_id} ')}: time limit")
-        return _instant_of(await limit.begin(steps, name))
+        return _instant_of(await LibraryLimit.find_unused(RunTimedOut).begin(steps, name))
 
     # Runs ----------------------------------------------------------------------------------------------------------
 

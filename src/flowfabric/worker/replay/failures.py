@@ -229,7 +229,9 @@ class Failures:
         causes = [*self._sequencer.causes, *repeated]
         expired = [cause for cause, _ in causes if isinstance(cause, Timer)] + self._sequencer.expired
         names = [each.name for each in errors if isinstance(each, StepFailed | SignalTimeout | TooLateAgain)]
-        behind = {id(cause) for each in errors for cause in (each, timer_behind(each, expired))}
+        watches = self._sequencer.watches
+        timers = [timer_behind(each, expired) or watches.find_behind(each, expired) for each in errors]
+        behind = {*map(id, (*errors, *timers))}
         since = next((at for at, (cause, _) in enumerate(causes) if id(cause) in behind), len(causes))
         last_tries = (self.together.get(name, (name,))[-1] for name in names)
         replayed = min((self._replayed[name] for name in last_tries if name in self._replayed), default=since)

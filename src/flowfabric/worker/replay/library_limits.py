@@ -56,9 +56,10 @@ class LibraryLimit:
         self._handles: Final[list[asyncio.Handle]] = []
 
     @staticmethod
-    def innermost() -> LibraryLimit:
-        """Return the latest one of the current task."""
-        return _LIMITS.get()[-1]
+    def find_unused(error: type[TimeoutError]) -> LibraryLimit:
+        """Return the one that was just made for its clock, or else a new one: the library may read another clock."""
+        limits = _LIMITS.get()
+        return limits[-1] if limits and not (limits[-1]._name or limits[-1]._is_read) else LibraryLimit(error)
 
     async def begin(self, steps: Steps, name: str) -> int:
         """Return the beginning of the limit in this attempt. Its name is the same at each start of the handler."""

@@ -92,7 +92,7 @@ class Sequencer:
         self._calls: list[asyncio.Future[None]] = []
         """Their returns in a concurrent handler, in the order of their beginning."""
         self.timers: Final = Timers()
-        self.watches: Final = ClockWatches()
+        self.watches: Final = ClockWatches(self.timers)
         self.in_pause: Final = InPause(steps)
         self._stored_timers: dict[TimerId, tuple[Turn, str]] = {}
         self._due: deque[Timer] = deque()

@@ -10,7 +10,7 @@ from functools import partial
 from itertools import groupby
 from types import FrameType
 from typing import Any, Final, NamedTuple
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 import msgspec
 
@@ -110,6 +110,7 @@ class Timers:
         self._passed: deque[Timer] = deque()
         self._counts: Final[Counter[str]] = Counter()
         self.influence: Final = Influence()
+        self._latest: Final[WeakKeyDictionary[Task, TimerId]] = WeakKeyDictionary()
 
     def add(self, site: Site, callback: partial[object], task: Task | None, *, has_passed: bool) -> Timer:
         """Number a new timer of a task."""
@@ -119,7 +120,13 @@ class Timers:
         timer.pass_influence = partial(self.influence.pass_on, timer.task, self.influence.take())
         if has_passed:
             self._passed.append(timer)
+        if task is not None:
+            self._latest[task] = timer_id
         return timer
+
+    def is_latest(self, timer: Timer) -> bool:
+        """Say whether a timer's task has set none since."""
+        return timer.task is not None and self._latest.get(timer.task) == timer.id
 
     def __iter__(self) -> Iterator[Timer]:
         return iter(self._all)
