@@ -6,6 +6,7 @@ that later starts give them.
 
 from __future__ import annotations
 
+from itertools import count
 from typing import Final
 
 from flowfabric.contract.step import StepDone
@@ -24,15 +25,24 @@ class UnseenEnds:
         self.by_name: Final[dict[str, StepDone]] = {}
         self._inner: Final[dict[str, tuple[int, int]]] = {}
         """The turn and position of each inner step."""
+        self.positions: Final = count(1)
+        """For the entries, as they are queued."""
 
     def add(self, step: StepDone) -> None:
         """Keep an end that the handler has not got."""
         self.by_name[step.name] = step
 
-    def add_inner(self, step: StepDone, turn: int) -> None:
-        """Keep the end of an inner step. The next try of its outer step gets the results in the same order."""
-        self.add(step)
-        self._inner[step.name] = turn, len(self._inner) + 1
+    def add_stored(
+        self, step: StepDone, last_number: int | None, position: int, *, is_cancelled: bool
+    ) -> None:
+        """Keep an end if its step was cancelled while it was stored, or is an inner one.
+
+        The next try of an outer step gets the results in the order of storing. A cancelled write follows the last number.
+        """
+        if is_in_step():
+            self._inner[step.name] = (last_number or 0) + is_cancelled, position
+        if is_cancelled or is_in_step():
+            self.add(step)
 
     async def wait_for_turn(self, name: str) -> None:
         """Wait for an end in its turn, or before the next one."""
