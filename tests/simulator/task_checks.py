@@ -442,8 +442,23 @@ def check_shown_output(outcome: Outcome, history: History) -> None:
             shown = Counter(tuple(each.value) for each in run.shown if tuple(each.value) in wanted)
             if run_id not in anew and (twice := [value for value, count in shown.items() if count > 1]):
                 history.violate("a page shows output twice", twice, run_id)
-            if (lost := sorted(wanted - shown.keys())) and not has_new_code(history, run_id):
-                history.violate("a page lacks output", lost, run_id)
+            lost = wanted - shown.keys()
+            if (
+                lost
+                and lost - _find_unfinished_output(history, run_id, run)
+                and not has_new_code(history, run_id)
+            ):
+                history.violate("a page lacks output", sorted(lost), run_id)
+
+
+def _find_unfinished_output(history: History, run_id: str, run: Any) -> set[Any]:
+    """Return the output of earlier attempts in steps that have never succeeded."""
+    stores = (call.command for call in history.called("step.store") if call.is_ok)
+    steps = [step for each in stores if each.execution_id == run_id for step in each.steps]
+    done = {f"step: {step.name.partition(': try ')[0]}" for step in steps if step.outcome == "done"}
+    earlier = (each for each in run.frames if each.attempt_index < run.attempts[-1].attempt_index)
+    in_steps = (each for each in earlier if (each.correlation_id or "").startswith("step: "))
+    return {tuple(each.value) for each in in_steps if each.correlation_id not in done}
 
 
 def check_errors(outcome: Outcome, history: History) -> None:
