@@ -37,7 +37,7 @@ class UnseenEnds:
     ) -> None:
         """Keep an end if its step was cancelled while it was stored, or is an inner one.
 
-        The next try of an outer step gets the results in the order of storing. A cancelled write follows the last number.
+        The next try of an outer step gets the results in the order of storing. A cancelled write ends last.
         """
         if is_in_step():
             self._inner[step.name] = (last_number or 0) + is_cancelled, position
