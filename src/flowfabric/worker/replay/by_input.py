@@ -72,9 +72,8 @@ class NamesByInput:
             self._variants[note.place, note.digest.partition(" ")[0]].add(note.digest)
             self._is_concurrent |= note.is_concurrent
             is_cut_off = note.repeats_cuts and name_given_up(note.former_try, 1) in kept.steps
-            if note.former_try in self._free[note.place] and not (
-                note.former_try in kept.steps or is_cut_off
-            ):
+            is_replayed = is_cut_off or note.former_try in kept.steps
+            if note.former_try in self._free[note.place] and not is_replayed:
                 # That failure is forgotten, but this try may have succeeded.
                 del self._free[note.place][note.former_try]
                 self._steps.calls.take(note.former_try)
