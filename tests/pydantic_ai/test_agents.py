@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,7 @@ from pydantic_ai.tools import DeferredToolRequests, RunContext
 from flowfabric import App, Client, Context, TaskFailed, distinct
 from flowfabric.contract.step import StepList
 from flowfabric.contract.suspension import SuspensionList, WaitpointRead
-from flowfabric.pydantic_ai import FlowFabricDurability
+from flowfabric.pydantic_ai import FlowFabricDurability, units
 from flowfabric.worker import Worker
 from tests.pydantic_ai import killed
 from tests.worker.rig import opened, until
@@ -274,6 +275,52 @@ async def test_a_durable_hook_runs_once_beside_dynamic_tools(ff) -> None:
     """Their definitions have another random id at each start."""
     await (await ff.submit(summarises)).result()
     assert done["summarised"] == 2
+
+
+class Scores(AbstractCapability):
+    """A hook that has two forms of a request scored side by side."""
+
+    id = "scores"
+
+    @durable_operation(name="score")
+    async def score(self, ctx: RunContext, request_context: ModelRequestContext) -> ModelRequestContext:
+        tokens = request_context.model_settings["max_tokens"]
+        await asyncio.sleep(tokens)  # sleeps: by virtual time
+        done["scored"] += 1
+        return replace(request_context, model_settings={"seed": tokens})
+
+    async def before_model_request(
+        self, ctx: RunContext, request_context: ModelRequestContext
+    ) -> ModelRequestContext:
+        forms = (replace(request_context, model_settings={"max_tokens": each}) for each in (9, 1))
+        scored = await asyncio.gather(*(self.score(ctx, form) for form in forms))
+        done[str([each.model_settings["seed"] for each in scored])] += 1
+        return request_context
+
+
+scorer = Agent("test", name="scorer", capabilities=[FlowFabricDurability(), Scores(), dynamic])
+
+
+@app.task
+async def scores(ctx: Context) -> None:
+    await scorer.run("weather?")
+    await ctx.wait_for_signal("go")
+
+
+@pytest.mark.parametrize(("changed", "scored"), [((), 4), ((9,), 4), ((1,), 4), ((9, 1), 8)])
+async def test_durable_hooks_side_by_side_swap_no_results(ff, monkeypatch, changed, scored) -> None:
+    """An upgrade of the library changes digests."""
+
+    def upgraded(key: tuple, digest=units._digest) -> str:
+        is_changed = any(f"'max_tokens': {each}" in str(key[1:2]) for each in changed)
+        return digest(key)[::-1] if is_changed else digest(key)
+
+    run = await ff.submit(scores)
+    await ff.advance(minutes=1)
+    monkeypatch.setattr(units, "_digest", upgraded)
+    await run.signal("go")
+    await run.result()
+    assert done == {"[9, 1]": 4, "scored": scored}
 
 
 # Agents in agents, and answers from outside ---------------------------------------------------------------------------

@@ -44,8 +44,9 @@ from flowfabric.pydantic_ai.requests import encode_request, response_in
 from flowfabric.worker.context import Context, current_context
 from flowfabric.worker.replay.by_input import next_name, steps_here
 from flowfabric.worker.replay.library_limits import note_step
+from flowfabric.worker.replay.open_waits import FRAMEWORK_ROUNDS
 from flowfabric.worker.step_records import StepFailed
-from flowfabric.worker.steps import Steps
+from flowfabric.worker.steps import Steps, instantly
 
 ParamsT = TypeVar("ParamsT")
 WireT = TypeVar("WireT")
@@ -53,7 +54,10 @@ ResultT = TypeVar("ResultT")
 
 _ANY: Final[TypeAdapter[Any]] = TypeAdapter(Any)
 _DIGEST: Final = re.compile(r" [0-9a-f]{12}( \(\d+\))?$")
-_TIMES: Final = re.compile(rb'"(?:request_)?timestamp":"[^"]*"')
+_VARYING: Final = re.compile(rb'"(?:request_)?timestamp":"[^"]*"|"capability_id":"<[a-z0-9_]+:[0-9a-f]{6}>"')
+"""New at each start: the times of messages, and the ids that are drawn for capabilities without one."""
+_SEEKERS: Final[dict[tuple[Steps, str], list[str]]] = {}
+"""By place: the steps that look for their former names just now."""
 
 
 def handler_here() -> Context | None:
@@ -152,7 +156,7 @@ class Units(JournalCallableOperationBackend[None]):
 
         steps, step = steps_here(), _fit(next_name(_fit(self._name_of(ctx, operation_id, name, cache_key))))
         if _is_in_order(operation_id, cache_key):
-            step = _find_despite_digest(steps, step)
+            step = await _find_despite_digest(steps, step)
         note_step(steps, step)
         try:
             with limit.around_step():
@@ -196,13 +200,28 @@ def _is_in_order(operation_id: DurableOperationId, cache_key: tuple[Any, ...]) -
     return len(arguments) == 1 and isinstance(arguments[0], ModelRequestContextProjection)
 
 
-def _find_despite_digest(steps: Steps, name: str) -> str:
-    """Find the stored step for such work. Its digest changes with pydantic-ai's version, and with dynamic tools."""
+async def _find_despite_digest(steps: Steps, name: str) -> str:
+    """Find the stored step for such work: its digest changes with pydantic-ai's version.
+
+    Only digests tell steps side by side apart. They run again if several have changed.
+    """
     kept, place = steps.journal.kept, _DIGEST.sub("", name)
     if kept is None or (name in kept.steps and name not in steps.names) or not steps.sequencer.is_behind:
         return name
+    (seekers := _SEEKERS.setdefault((steps, place), [])).append(name)
+    try:
+        await instantly(steps.run, _let_others_begin())
+    finally:
+        _SEEKERS.pop((steps, place), None)
+    if len(seekers) > 1:
+        return name
     alike = (each for each in kept.steps if each.startswith(place) and _DIGEST.sub("", each) == place)
     return next((each for each in alike if each not in steps.names), name)
+
+
+async def _let_others_begin() -> None:
+    for _ in range(FRAMEWORK_ROUNDS):
+        await asyncio.sleep(0)
 
 
 def _limit_of(cache_key: tuple[Any, ...]) -> RequestLimit:
@@ -216,13 +235,10 @@ def _run_in(cache_key: tuple[object, ...]) -> RunContext[Any] | None:
 
 
 def _digest(cache_key: tuple[object, ...]) -> str:
-    """Tell what is done with other arguments apart; what has no JSON form is told apart by its order.
-
-    Messages are made again at each start of the handler, at another time.
-    """
+    """Tell what is done with other arguments apart; what has no JSON form is told apart by its order."""
     digest = hashlib.sha256()
     for each in cache_key:
         if not isinstance(each, RunContext):
             with suppress(Exception):  # types are the user's own, and may raise anything
-                digest.update(_TIMES.sub(b"", _ANY.dump_json(each)))
+                digest.update(_VARYING.sub(b"", _ANY.dump_json(each)))
     return digest.hexdigest()[:12]
