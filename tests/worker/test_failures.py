@@ -220,3 +220,27 @@ async def test_a_loop_that_swallows_a_reused_name_is_warned_of(ff: Lab) -> None:
     await run.result()
     lines = [line.text async for line in Client(ff.backend).run(run.id).log(follow=False)]
     assert ["'pay' is used twice" in line for line in lines] == [True]
+
+
+@app.task(retries=1)
+async def cancels_by_a_failure(ctx: Context, after_s: int) -> None:
+    async def fail() -> None:
+        await ctx.step("read", asyncio.sleep, after_s)
+        assert ctx.attempt
+
+    async def both() -> None:
+        with suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
+                group.create_task(ctx.step("slow", asyncio.sleep, 100))
+
+    await asyncio.create_task(both())
+    await ctx.step("pay", pay)
+
+
+@pytest.mark.parametrize(("after_s", "warnings"), [(9, 0), (50, 1)])
+async def test_a_long_wait_for_a_former_cancel_is_warned_of(ff: Lab, after_s: int, warnings: int) -> None:
+    run = await ff.submit(cancels_by_a_failure, after_s)
+    await run.result()
+    lines = [line.text async for line in Client(ff.backend).run(run.id).log(follow=False)]
+    assert sum(f"up to {after_s} s: it had cancelled 'slow'" in line for line in lines) == warnings

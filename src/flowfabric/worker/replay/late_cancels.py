@@ -13,12 +13,16 @@ from weakref import WeakKeyDictionary
 
 from flowfabric.contract.step import StepInfo
 from flowfabric.deadlines import cancels_of, is_in_cancelled_scope, shield_from_scopes
+from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.replay.first import is_in_branch
 from flowfabric.worker.replay.sequencer import Sequencer
 from flowfabric.worker.replay.turns import stored_turn
+from flowfabric.worker.task_output import TaskLog
 
 CANCELS_WITHIN_S: Final = 1.0
 """How much later than before a handler may cancel the same step again."""
+SILENT_S: Final = 10.0
+"""A longer wait for such a cancel gets a warning."""
 CALLS_WITHIN_S: Final = 60.0
 """How long a cancel waits for instant calls. A task may make them until it is cancelled."""
 
@@ -71,6 +75,18 @@ class LateCancels:
                 message, former.others if former else min(others, task.cancelling() - 1)
             )
             task.get_loop().call_later(CANCELS_WITHIN_S, self._cancel_again, task)
+
+    async def wait_for_same(self, run: Attempt, name: str, after_s: float) -> None:
+        """Give the cancel of a step as long as it took before. Returns if it does not come."""
+        with self._sequencer.hold():
+            await asyncio.sleep(min(after_s, SILENT_S) + CANCELS_WITHIN_S)
+            if after_s > SILENT_S:
+                if not run.is_past:
+                    TaskLog(run).warning(
+                        f"the task stands still for up to {after_s:.0f} s: it had cancelled {name!r} after that time, "
+                        "and may do so again. Put the cause of that cancel into a step, such as code that has failed"
+                    )
+                await asyncio.sleep(after_s - SILENT_S)
 
     def raise_if_cancelled(self) -> None:
         """Raise the cancel of the current task, if one is put off."""
