@@ -29,7 +29,7 @@ from pydantic import BaseModel, RootModel
 from pydantic_core import to_jsonable_python
 
 from flowfabric.contract.errors import Misuse
-from flowfabric.worker.attempt import CURRENT, Attempt
+from flowfabric.worker.attempt import current_attempt
 from flowfabric.worker.context import Context, SyncContext, current_context
 from flowfabric.worker.errors import PermanentError
 from flowfabric.worker.input_digests import digest_input
@@ -119,7 +119,7 @@ def _plain_node(node: Callable[..., Any]) -> Callable[..., Any]:
             except GraphBubbleUp as signal:
                 return _encode_result(_handoff_in(signal), inputs)
 
-        inputs, name = _message_ids(args[:1]), _attempt().block_on(_take_name(node, args))
+        inputs, name = _message_ids(args[:1]), current_attempt().block_on(_take_name(node, args))
         try:
             return _decode_result(name, ctx.step(name, keep), inputs)
         except StepFailed as failed:
@@ -146,12 +146,6 @@ def _handoff_in(signal: GraphBubbleUp) -> Command[Any]:
 
 def _message_ids(value: Any) -> list[str | None]:
     return [each.id for each in _inside(value) if isinstance(each, BaseMessage)]
-
-
-def _attempt() -> Attempt:
-    run = CURRENT.get()
-    assert run is not None, "the node runs in a task"
-    return run
 
 
 def _take_name(node: Callable[..., Any], args: tuple[Any, ...]) -> Coroutine[Any, Any, str]:
@@ -274,7 +268,7 @@ def _decode_result(name: str, value: Any, inputs: list[str | None]) -> Any:
     """Make again what a node has returned."""
     if not (isinstance(value, dict) and MARK in value):
         return cast("Any", value)
-    with _attempt().fatal_errors():  # else the graph's own retries would run the node again
+    with current_attempt().fatal_errors():  # else the graph's own retries would run the node again
         result = _load(name, found := msgspec.convert(value, _NodeResult))
     if len(found.inputs) == len(inputs):  # else the graph has changed
         current = set(inputs)

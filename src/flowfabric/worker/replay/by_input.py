@@ -16,7 +16,7 @@ import msgspec
 from flowfabric.contract.payloads import JSON_CONTENT_TYPE, Payload
 from flowfabric.contract.step import INPUT, StepDone, short_name
 from flowfabric.deadlines import drop_error, within
-from flowfabric.worker.attempt import CURRENT, Attempt
+from flowfabric.worker.attempt import CURRENT, Attempt, current_attempt
 from flowfabric.worker.changed_steps import unique_name
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.replay.turns import PATIENCE_MAX_S
@@ -164,8 +164,7 @@ async def take_name(place: str, digest: str, work: str | None = None) -> str:
     A second word of the digest counts only where it has told inputs with the same first one apart. `work` is for
     frameworks that schedule by threads and retry by themselves: an id that the tries of one piece share, or empty.
     """
-    run = CURRENT.get()
-    assert run is not None, "the caller runs in a task"
+    run = current_attempt()
     await run.admit(begins=True)
     StepDone(name=place).check()
     kept = await steps_of(run).sequencer.load()
@@ -180,9 +179,7 @@ def next_name(name: str) -> str:
 
 def steps_here() -> Steps:
     """Return the steps of the current attempt."""
-    run = CURRENT.get()
-    assert run is not None, "the caller runs in a task"
-    return steps_of(run)
+    return steps_of(current_attempt())
 
 
 def end_name(name: str) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from flowfabric.worker.branches import Task, is_retrieved
-from flowfabric.worker.replay.timers import Site, Timer, TimerId, Timers, site_of
+from flowfabric.worker.replay.timers import Site, Timer, TimerId, Timers, site_of, timer_behind
 
 
 class ClockWatches:
@@ -40,9 +40,10 @@ class ClockWatches:
         return [each.id for each in expired if each.id in self.marked]
 
     def find_behind(self, error: BaseException, expired: Sequence[Timer]) -> Timer | None:
-        """Return the marked timer after which this error was raised."""
-        if not self.marked or type(error) is not TimeoutError:
-            return None
+        """Return the time limit that has raised this error, or the marked timer after which it was raised."""
+        found = timer_behind(error, expired)
+        if found is not None or not self.marked or type(error) is not TimeoutError:
+            return found
         marked = [each for each in reversed(expired) if each.id in self.marked]
         site = site_of([*traceback.walk_tb(error.__traceback__)][::-1])
         if site is not None:

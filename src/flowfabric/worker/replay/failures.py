@@ -22,7 +22,7 @@ from flowfabric.worker.raised import failure_behind
 from flowfabric.worker.replay import influence
 from flowfabric.worker.replay.detours import Detours
 from flowfabric.worker.replay.sequencer import Sequencer
-from flowfabric.worker.replay.timers import EXPIRED, Timer, timer_behind
+from flowfabric.worker.replay.timers import EXPIRED, Timer
 from flowfabric.worker.step_records import StepFailed, TooLateAgain, is_given_up, is_large_call
 
 
@@ -229,8 +229,7 @@ class Failures:
         causes = [*self._sequencer.causes, *repeated]
         expired = [cause for cause, _ in causes if isinstance(cause, Timer)] + self._sequencer.expired
         names = [each.name for each in errors if isinstance(each, StepFailed | SignalTimeout | TooLateAgain)]
-        watches = self._sequencer.watches
-        timers = [timer_behind(each, expired) or watches.find_behind(each, expired) for each in errors]
+        timers = [self._sequencer.watches.find_behind(each, expired) for each in errors]
         behind = {*map(id, (*errors, *timers))}
         since = next((at for at, (cause, _) in enumerate(causes) if id(cause) in behind), len(causes))
         last_tries = (self.together.get(name, (name,))[-1] for name in names)
