@@ -22,6 +22,10 @@ def note_losses(now: sqlite3.Connection, snapshot: sqlite3.Connection) -> None:
         if was != later.get(uuid):
             is_held = was is not None and was[2] == "active" and was[4:] == row[4:]
             History.current.note("lost", uuid.hex(), partition=row[1], is_held=is_held)
+    # Retention may have removed a run that the snapshot never had. Its key is lost all the same.
+    keys, kept = (set(each.execute("SELECT execution_id FROM idempotency")) for each in (now, snapshot))
+    for (run,) in sorted(keys - kept):
+        History.current.note("lost", run, partition=int(run[4 : run.index("}")]), is_held=False)
 
 
 def find_changed_partitions(history: History) -> set[int]:

@@ -251,7 +251,9 @@ def _is_decided_anew(history: History, was: Any, note: Any) -> bool:
     forgotten = [name for each in stores if each.execution_id == note.run for name in each.forget]
     # The values of these items do not show the failures and cancels that went along.
     is_hidden = was.name.startswith(("settle", "scope", "bound")) and len(forgotten) > 1
-    return is_hidden or any(name.startswith(EXPIRED) for name in forgotten)
+    cut = (name.removesuffix(": given up") for name in forgotten if name.endswith(": given up"))
+    is_uncut = any(f"'{name}#" in str(note.value) and f"'{name}#" not in str(was.value) for name in cut)
+    return is_hidden or is_uncut or any(name.startswith(EXPIRED) for name in forgotten)
 
 
 def _has_gone_on(history: History, note: Any) -> bool:
