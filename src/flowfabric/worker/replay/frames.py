@@ -1,8 +1,10 @@
 """The frames that an attempt has written, so that readers do not show them again after each wait.
 
 The handler writes those outside of steps again, as it starts from its top. They are left out for as long as they are
-the same: from the first one that differs, all are written. A step runs again only if its end was not stored. It may
-write something else then, so all its frames are written, under a correlation id that replaces the earlier one.
+the same: from the first one that differs, all are written. So are all after the wait, if no branch is open then.
+
+A step runs again only if its end was not stored. It may write something else then, so all its frames are written, under
+a correlation id that replaces the earlier one.
 """
 
 from __future__ import annotations
@@ -56,6 +58,7 @@ class WrittenFrames:
         self._at: int = 0
         """How many this run of the handler has written, or left out."""
         self._differs_at: int | None = None
+        self._may_repeat: bool = True
         self._begun_before: dict[str, int] = {}
         """How many beginnings of each unfinished step have written in earlier starts."""
         self._begun: dict[str, int] = {}
@@ -69,12 +72,19 @@ class WrittenFrames:
         hasher = _hasher_of(payload.content_type, *more).copy()
         hasher.update(comparable(payload))
         digest = hasher.hexdigest()
-        found = self._at < len(known) and known[self._at] == digest
+        found = self._may_repeat and self._at < len(known) and known[self._at] == digest
         if not found:
             self._differs_at = self._at if self._differs_at is None else self._differs_at
             known[self._at :] = (digest,)
         self._at += 1
         return found
+
+    def note_end_of_wait(self) -> None:
+        """Note that the handler gets past the wait at which it stopped. Only another branch can still be behind.
+
+        It may not have written all earlier frames again, such as the tokens that it relays from a running step.
+        """
+        self._may_repeat = self._run.is_branched or steps_of(self._run).sequencer.is_behind
 
     async def _read(self) -> list[str]:
         # Not `is_resumed`: a worker that could not read a step has handed the run back after these frames.
