@@ -12,7 +12,7 @@ import copy
 import functools
 import inspect
 import sys
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
 from contextlib import suppress
 from dataclasses import fields, is_dataclass, replace
 from enum import Enum
@@ -23,7 +23,9 @@ from langchain_core.messages import AIMessage, BaseMessage
 from langchain_core.runnables import Runnable, RunnableConfig, RunnableLambda
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.config import get_config
+from langgraph.constants import START
 from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
+from langgraph.pregel import Pregel  # pyright: ignore[reportMissingTypeStubs]
 from langgraph.types import Command, Send
 from pydantic import BaseModel, RootModel
 from pydantic_core import to_jsonable_python
@@ -37,6 +39,9 @@ from flowfabric.worker.replay.by_input import end_name, take_name
 from flowfabric.worker.step_records import StepFailed
 
 NodeT = TypeVar("NodeT", bound=Callable[..., Any] | Runnable[Any, Any])
+GraphT = TypeVar("GraphT", bound=Pregel[Any, Any, Any, Any])
+APPROVALS: Final = "HumanInTheLoopMiddleware."
+"""Begins the name of LangChain's node that calls `interrupt`."""
 MARK: Final = "langgraph"
 """The field by which it is seen that a result is not plain JSON."""
 PLAIN: Final = (dict, list, tuple, str, int, float)
@@ -78,6 +83,35 @@ def once(node: NodeT) -> NodeT:
     if inspect.iscoroutinefunction(node) or inspect.iscoroutinefunction(type(node).__call__):
         return cast("NodeT", _async_node(node))
     return cast("NodeT", _plain_node(node))
+
+
+def once_per_node(graph: GraphT, *, besides: str | Collection[str] = ()) -> GraphT:
+    """Return a copy of a compiled graph with `once` around each node, as for an agent of LangChain's `create_agent`.
+
+    `besides` names the nodes that wait or call `interrupt`, also in subgraphs. LangChain's own for approvals is known.
+    """
+    if not isinstance(cast("object", graph), Pregel):
+        raise Misuse(
+            f"once_per_node takes a compiled graph, not {type(graph).__name__}: call compile() first"
+        )
+    left_out, seen = {besides} if isinstance(besides, str) else set(besides), set[str]()
+
+    def with_steps(each: Any) -> Any:
+        seen.update(each.nodes)
+        nodes = dict(each.nodes)
+        for name, node in each.nodes.items():
+            if name != START and name not in left_out and not name.startswith(APPROVALS):
+                is_graph = isinstance(node.bound, Pregel)
+                bound = with_steps(node.bound) if is_graph else once(node.bound)
+                nodes[name] = node.copy(
+                    {"bound": bound, "subgraphs": [bound] if is_graph else node.subgraphs}
+                )
+        return each.copy({"nodes": nodes})
+
+    copied = with_steps(graph)
+    if unknown := sorted(left_out - seen):
+        raise Misuse(f"the graph has no node {unknown[0]!r}; it has: {', '.join(sorted(seen - {START}))}")
+    return copied
 
 
 def _async_node(node: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
@@ -134,7 +168,7 @@ def _handoff_in(signal: GraphBubbleUp) -> Command[Any]:
     """Return the command that a graph inside of a node has raised for the node's own graph. Raise anything else."""
     if isinstance(signal, GraphInterrupt):
         raise PermanentError(
-            "a node under `once` is a step, which cannot wait: call `interrupt` in a node without `once`",
+            f"{_node_here()} is a step, which cannot wait: call `interrupt` in a node without `once`",
             category=Misuse.code,
         ) from signal
     here = _task_path()
@@ -165,6 +199,10 @@ def _metadata() -> dict[str, Any]:
         return get_config().get("metadata", {})
     except RuntimeError:  # the node is called by itself
         return {}
+
+
+def _node_here() -> str:
+    return f"node {name!r}" if (name := _metadata().get("langgraph_node")) else "a node"
 
 
 def _task_path() -> str:
@@ -296,7 +334,7 @@ def _serializer(types: frozenset[tuple[str, str]]) -> JsonPlusSerializer:
 
 
 def _encode_error(why: str) -> PermanentError:
-    return PermanentError(f"what a node returned cannot be kept: {why}", category="step_encode_error")
+    return PermanentError(f"the result of {_node_here()} cannot be kept: {why}", category="step_encode_error")
 
 
 def _is_plain(value: Any) -> bool:
