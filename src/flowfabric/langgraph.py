@@ -34,7 +34,7 @@ from flowfabric.contract.errors import Misuse
 from flowfabric.worker.attempt import current_attempt
 from flowfabric.worker.context import Context, SyncContext, current_context
 from flowfabric.worker.errors import PermanentError
-from flowfabric.worker.input_digests import digest_input
+from flowfabric.worker.input_digests import SCALARS, digest_input
 from flowfabric.worker.replay.by_input import end_name, take_name
 from flowfabric.worker.step_records import StepFailed
 
@@ -122,12 +122,13 @@ def _async_node(node: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[
             return await node(*args, **kwargs)
 
         async def keep() -> Any:
+            before = inputs()  # the node may change its input
             try:
-                return _encode_result(await node(*args, **kwargs), inputs)
+                return _encode_result(await node(*args, **kwargs), before)
             except GraphBubbleUp as signal:
-                return _encode_result(_handoff_in(signal), inputs)
+                return _encode_result(_handoff_in(signal), before)
 
-        inputs, name = _message_ids(args[:1]), await _take_name(node, args)
+        inputs, name = _ids_on_demand(args), await _take_name(node, args)
         try:
             return _decode_result(name, await ctx.step(name, keep), inputs)
         except StepFailed as failed:
@@ -148,12 +149,13 @@ def _plain_node(node: Callable[..., Any]) -> Callable[..., Any]:
             raise Misuse("an async task awaits its graph: await graph.ainvoke(...)")
 
         def keep() -> Any:
+            before = inputs()
             try:
-                return _encode_result(node(*args, **kwargs), inputs)
+                return _encode_result(node(*args, **kwargs), before)
             except GraphBubbleUp as signal:
-                return _encode_result(_handoff_in(signal), inputs)
+                return _encode_result(_handoff_in(signal), before)
 
-        inputs, name = _message_ids(args[:1]), current_attempt().block_on(_take_name(node, args))
+        inputs, name = _ids_on_demand(args), current_attempt().block_on(_take_name(node, args))
         try:
             return _decode_result(name, ctx.step(name, keep), inputs)
         except StepFailed as failed:
@@ -180,6 +182,11 @@ def _handoff_in(signal: GraphBubbleUp) -> Command[Any]:
 
 def _message_ids(value: Any) -> list[str | None]:
     return [each.id for each in _inside(value) if isinstance(each, BaseMessage)]
+
+
+def _ids_on_demand(args: tuple[Any, ...]) -> Callable[[], list[str | None]]:
+    """Most stored results need no ids of the input, and a replay would search the whole conversation for each."""
+    return functools.cache(lambda: _message_ids(args[:1]))
 
 
 def _take_name(node: Callable[..., Any], args: tuple[Any, ...]) -> Coroutine[Any, Any, str]:
@@ -302,13 +309,13 @@ def _stand_in_for(model: BaseModel) -> object:
     return type(kind.__name__, (), {"__module__": kind.__module__, "model_dump": arguments.copy})()
 
 
-def _decode_result(name: str, value: Any, inputs: list[str | None]) -> Any:
+def _decode_result(name: str, value: Any, find_inputs: Callable[[], list[str | None]]) -> Any:
     """Make again what a node has returned."""
     if not (isinstance(value, dict) and MARK in value):
         return cast("Any", value)
     with current_attempt().fatal_errors():  # else the graph's own retries would run the node again
         result = _load(name, found := msgspec.convert(value, _NodeResult))
-    if len(found.inputs) == len(inputs):  # else the graph has changed
+    if found.inputs and len(found.inputs) == len(inputs := find_inputs()):  # else the graph has changed
         current = set(inputs)
         ids = {old: new for old, new in zip(found.inputs, inputs, strict=True) if old and old not in current}
         for each in _inside(result) if ids else ():
@@ -348,11 +355,11 @@ def _is_plain(value: Any) -> bool:
 
 
 def _inside(value: Any) -> Iterable[object]:
-    """Yield a value and all that is in it."""
+    """Yield a value and all that is in it, except plain scalars."""
     waiting, seen = [value], set[int]()
     while waiting:
         each = waiting.pop()
-        if id(each) in seen:
+        if type(each) in SCALARS or id(each) in seen:
             continue
         seen.add(id(each))
         yield each

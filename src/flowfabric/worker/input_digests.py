@@ -13,6 +13,7 @@ from flowfabric.client.models import as_model
 
 OBJECTS_MAX: Final = 50_000
 """More would hold up the worker's event loop."""
+SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 _ADDRESS: Final = re.compile(r" at 0x[0-9a-f]+")
 
 
@@ -23,9 +24,16 @@ def digest_input(value: object, essence_of: Callable[[Any], Any] = lambda each: 
     """
     seen = count()
 
-    def describe(each: object) -> str:
+    def describe(each: Any) -> str:
         if next(seen) >= OBJECTS_MAX:
             raise OverflowError
+        # A long conversation is described for each of its nodes, so the usual types come first.
+        if (kind := type(cast("object", each))) in SCALARS:
+            return repr(each)
+        if kind is list or kind is tuple:
+            return f"[{','.join(map(describe, each))}]"
+        if kind is dict:
+            return f"[{','.join(sorted(map(describe, each.items())))}]"
         if isinstance(each, str | bytes):
             return repr(each)
         if (parts := _parts_of(essence_of(each))) is None:
