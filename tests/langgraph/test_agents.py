@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 from langchain.agents import create_agent, middleware
-from langchain_core.language_models import BaseChatModel
-from langchain_core.messages import AIMessage, ToolMessage
+from langchain_core.language_models import BaseChatModel, GenericFakeChatModel
+from langchain_core.messages import AIMessage, AIMessageChunk, ToolMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph
@@ -176,6 +176,25 @@ def test_subgraphs_have_steps_of_their_own(ff: Any) -> None:
     run.result()
     assert paid == {"model": 3, "Rome": 1, "Oslo": 1, "Bonn": 1}
     assert run.steps()[0].name == "team/agent/model 1"
+
+
+def says(text: str) -> Any:
+    return create_agent(GenericFakeChatModel(messages=iter([text])))
+
+
+@app.task
+async def streams(ctx: Context) -> None:
+    graph = in_a_row(("plan", says("I will pay")), ("review", review), ("report", says("I have paid")))
+    tokens = once_per_node(graph, besides="review").astream(QUESTION, stream_mode="messages", subgraphs=True)
+    async for _, (token, _) in tokens:
+        if isinstance(token, AIMessageChunk) and token.text.strip():
+            await ctx.stream(token.text)
+
+
+def test_no_token_is_lost_after_the_wait_of_a_node(ff: Any) -> None:
+    run = ff.submit(streams)
+    run.result()
+    assert " ".join(run.stream()) == "I will pay I have paid"
 
 
 def test_mistakes_are_named() -> None:

@@ -1,7 +1,8 @@
 """The frames that an attempt has written, so that readers do not show them again after each wait.
 
 The handler writes those outside of steps again, as it starts from its top. They are left out for as long as they are
-the same: from the first one that differs, all are written. So are all after the wait, if no branch is open then.
+the same: from the first one that differs, all are written. So are all that follow the wait and a new step, except
+in branches beside that wait: a handler does not write the tokens again that it has relayed from a running step.
 
 A step runs again only if its end was not stored. It may write something else then, so all its frames are written, under
 a correlation id that replaces the earlier one.
@@ -9,9 +10,11 @@ a correlation id that replaces the earlier one.
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 from functools import lru_cache
 from typing import Final
+from weakref import WeakSet
 
 import msgspec
 
@@ -22,6 +25,7 @@ from flowfabric.contract.step import NOTE, StepDone
 from flowfabric.contract.stream import correlation_of_step
 from flowfabric.payloads.files import comparable
 from flowfabric.worker.attempt import Attempt
+from flowfabric.worker.branches import Task, with_creators
 from flowfabric.worker.in_step import SCOPE, is_in_step
 from flowfabric.worker.steps import steps_of
 
@@ -58,7 +62,8 @@ class WrittenFrames:
         self._at: int = 0
         """How many this run of the handler has written, or left out."""
         self._differs_at: int | None = None
-        self._may_repeat: bool = True
+        self._beside_wait: WeakSet[Task] | None = None
+        """The branches that may still be behind; None until the wait has ended."""
         self._begun_before: dict[str, int] = {}
         """How many beginnings of each unfinished step have written in earlier starts."""
         self._begun: dict[str, int] = {}
@@ -72,7 +77,7 @@ class WrittenFrames:
         hasher = _hasher_of(payload.content_type, *more).copy()
         hasher.update(comparable(payload))
         digest = hasher.hexdigest()
-        found = self._may_repeat and self._at < len(known) and known[self._at] == digest
+        found = self._at < len(known) and known[self._at] == digest and self._may_repeat()
         if not found:
             self._differs_at = self._at if self._differs_at is None else self._differs_at
             known[self._at :] = (digest,)
@@ -80,11 +85,16 @@ class WrittenFrames:
         return found
 
     def note_end_of_wait(self) -> None:
-        """Note that the handler gets past the wait at which it stopped. Only another branch can still be behind.
+        """Note that the current task gets past a wait at which the handler stopped."""
+        run = self._run
+        if not (run.has_other_threads or steps_of(run).sequencer.is_behind):
+            self._beside_wait = WeakSet(each for each in run.branches or () if not each.done())
+            self._beside_wait -= with_creators(run.branches, [asyncio.current_task()])
 
-        It may not have written all earlier frames again, such as the tokens that it relays from a running step.
-        """
-        self._may_repeat = self._run.is_branched or steps_of(self._run).sequencer.is_behind
+    def _may_repeat(self) -> bool:
+        if self._beside_wait is None or not steps_of(self._run).sequencer.has_new:
+            return True
+        return not self._beside_wait.isdisjoint(with_creators(self._run.branches, [asyncio.current_task()]))
 
     async def _read(self) -> list[str]:
         # Not `is_resumed`: a worker that could not read a step has handed the run back after these frames.
