@@ -25,7 +25,7 @@ from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.config import get_config
 from langgraph.constants import START
 from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
-from langgraph.pregel import Pregel  # pyright: ignore[reportMissingTypeStubs]
+from langgraph.graph.state import CompiledStateGraph  # pyright: ignore[reportMissingTypeStubs]
 from langgraph.types import Command, Send
 from pydantic import BaseModel, RootModel
 from pydantic_core import to_jsonable_python
@@ -36,10 +36,11 @@ from flowfabric.worker.context import Context, SyncContext, current_context
 from flowfabric.worker.errors import PermanentError
 from flowfabric.worker.input_digests import SCALARS, digest_input
 from flowfabric.worker.replay.by_input import end_name, take_name
+from flowfabric.worker.replay.failed_branches import CONTROL_FLOW
 from flowfabric.worker.step_records import StepFailed
 
 NodeT = TypeVar("NodeT", bound=Callable[..., Any] | Runnable[Any, Any])
-GraphT = TypeVar("GraphT", bound=Pregel[Any, Any, Any, Any])
+GraphT = TypeVar("GraphT", bound=CompiledStateGraph[Any, Any, Any, Any])
 APPROVALS: Final = "HumanInTheLoopMiddleware."
 """Begins the name of LangChain's node that calls `interrupt`."""
 MARK: Final = "langgraph"
@@ -48,6 +49,7 @@ PLAIN: Final = (dict, list, tuple, str, int, float)
 """Objects of types that derive from these may come back as these."""
 SHOWN_MAX: Final = 64 * 1024
 """Bytes of the form for people; of what is larger only the serialized one is kept."""
+CONTROL_FLOW.append(GraphBubbleUp)
 
 
 class _NodeResult(msgspec.Struct, omit_defaults=True):
@@ -90,9 +92,10 @@ def once_per_node(graph: GraphT, *, besides: str | Collection[str] = ()) -> Grap
 
     `besides` names the nodes that wait or call `interrupt`, also in subgraphs. LangChain's own for approvals is known.
     """
-    if not isinstance(cast("object", graph), Pregel):
+    if not isinstance(cast("object", graph), CompiledStateGraph):
         raise Misuse(
-            f"once_per_node takes a compiled graph, not {type(graph).__name__}: call compile() first"
+            f"once_per_node takes a compiled StateGraph, not {type(graph).__name__}: call compile() first, "
+            "or put `once` under each `@task` of an entrypoint"
         )
     left_out, seen = {besides} if isinstance(besides, str) else set(besides), set[str]()
 
@@ -100,12 +103,15 @@ def once_per_node(graph: GraphT, *, besides: str | Collection[str] = ()) -> Grap
         seen.update(each.nodes)
         nodes = dict(each.nodes)
         for name, node in each.nodes.items():
-            if name != START and name not in left_out and not name.startswith(APPROVALS):
-                is_graph = isinstance(node.bound, Pregel)
-                bound = with_steps(node.bound) if is_graph else once(node.bound)
-                nodes[name] = node.copy(
-                    {"bound": bound, "subgraphs": [bound] if is_graph else node.subgraphs}
-                )
+            if name == START or name in left_out or name.startswith(APPROVALS):
+                continue
+            if isinstance(cast("object", node.bound), CompiledStateGraph):
+                nodes[name] = node.copy({"bound": (inner := with_steps(node.bound)), "subgraphs": [inner]})
+                continue
+            nodes[name] = node.copy({"bound": (kept := once(node.bound))})
+            # LangGraph's cache tells the nodes of graphs apart by their functions.
+            function: Any = getattr(node.bound, "func", None)
+            functools.update_wrapper(kept, function, ("__module__", "__qualname__"), ())
         return each.copy({"nodes": nodes})
 
     copied = with_steps(graph)
@@ -186,7 +192,18 @@ def _message_ids(value: Any) -> list[str | None]:
 
 def _ids_on_demand(args: tuple[Any, ...]) -> Callable[[], list[str | None]]:
     """Most stored results need no ids of the input, and a replay would search the whole conversation for each."""
-    return functools.cache(lambda: _message_ids(args[:1]))
+    return functools.cache(lambda: _message_ids(args[:1]) or _message_ids(_state_for_tools(args[:1])))
+
+
+def _state_for_tools(args: tuple[Any, ...]) -> Any:
+    """Return the state that a `ToolNode` reads by this private key if its input has only calls. A handoff returns it."""
+    match args:
+        case ([*_, {"type": "tool_call"}],):
+            with suppress(RuntimeError, KeyError):  # the node is called by itself
+                return (get_config().get("configurable", {})["__pregel_read_state"] or tuple)()
+        case _:
+            pass
+    return None
 
 
 def _take_name(node: Callable[..., Any], args: tuple[Any, ...]) -> Coroutine[Any, Any, str]:

@@ -7,12 +7,14 @@ from typing import Any
 
 import pytest
 from langchain.agents import create_agent, middleware
+from langchain.tools import ToolRuntime
 from langchain_core.language_models import BaseChatModel, GenericFakeChatModel
 from langchain_core.messages import AIMessage, AIMessageChunk, ToolMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
+from langgraph.cache.memory import InMemoryCache
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph
-from langgraph.types import Command
+from langgraph.types import CachePolicy, Command
 from pydantic import BaseModel
 
 import flowfabric
@@ -57,6 +59,8 @@ class Model(BaseChatModel):
         last = messages[-1].tool_call_id if isinstance(messages[-1], ToolMessage) else ""
         cities = {"": ["Rome", "Oslo"], "Bonn": []}.get(last, ["Bonn"]) if self.role == "model" else []
         calls = [{"name": "look_up", "args": {"city": city}, "id": city} for city in cities]
+        if self.role == "first":
+            calls = [{"name": "hand_off", "args": {}, "id": "1"}]
         if self.has_report and not calls:
             calls = [{"name": "Report", "args": {"sunny": True}, "id": "report"}]
         answer = AIMessage(f"{self.role} {paid[self.role]}", tool_calls=calls)
@@ -131,7 +135,7 @@ def test_a_crash_repeats_one_tool(ff: Any) -> None:
     assert paid == {"model": 3, "Rome": 1, "Oslo": 1, "Bonn": 2}
 
 
-@app.task
+@app.task(retries=1)
 async def asks_people(ctx: Context) -> list[str]:
     approvals = middleware.HumanInTheLoopMiddleware({"look_up": True})
     agent = once_per_node(
@@ -144,6 +148,7 @@ async def asks_people(ctx: Context) -> list[str]:
         verdict = await ctx.wait_for_signal(ctx.unique_name("tools"), about=calls)
         decisions = [{"type": "approve" if verdict.approved else "reject"} for _ in calls]
         state = await agent.ainvoke(Command(resume={"decisions": decisions}), thread)
+    assert ctx.attempt  # an interrupt is no failure after which a retry would warn of numbered names
     return describe(state)
 
 
@@ -178,6 +183,28 @@ def test_subgraphs_have_steps_of_their_own(ff: Any) -> None:
     assert run.steps()[0].name == "team/agent/model 1"
 
 
+def hand_off(runtime: ToolRuntime) -> Command:
+    """Pass the conversation on."""
+    answer = ToolMessage("passed on", tool_call_id=runtime.tool_call_id)
+    return Command(
+        graph=Command.PARENT, goto="other", update={"messages": [*runtime.state["messages"], answer]}
+    )
+
+
+@app.task
+async def hands_off(ctx: Context) -> list[str]:
+    model = Model(role="first")
+    team = in_a_row(("first", create_agent(model, [hand_off])), ("other", says("done")))
+    state = await once_per_node(team).ainvoke({"messages": "hello"})
+    await ctx.sleep("start again", 1)
+    return describe(state)
+
+
+def test_a_handoff_repeats_no_message(ff: Any) -> None:
+    """The tool returns the question, which has a new id at each start and is not in the tool's input."""
+    assert ff.submit(hands_off).result() == ["None", "hello", "first 1", "passed on", "done"]
+
+
 def says(text: str) -> Any:
     return create_agent(GenericFakeChatModel(messages=iter([text])))
 
@@ -195,6 +222,21 @@ def test_no_token_is_lost_after_the_wait_of_a_node(ff: Any) -> None:
     run = ff.submit(streams)
     run.result()
     assert " ".join(run.stream()) == "I will pay I have paid"
+
+
+def test_graphs_share_no_cached_results() -> None:
+    def greet(_: Any) -> Any:
+        return {"messages": "hello"}
+
+    def part(_: Any) -> Any:
+        return {"messages": "bye"}
+
+    cache = InMemoryCache()
+    nodes = (
+        StateGraph(MessagesState).add_node("say", each, cache_policy=CachePolicy()) for each in (greet, part)
+    )
+    graphs = (once_per_node(each.add_edge(START, "say").compile(cache=cache)) for each in nodes)
+    assert [each.invoke({"messages": []})["messages"][0].text for each in graphs] == ["hello", "bye"]
 
 
 def test_mistakes_are_named() -> None:

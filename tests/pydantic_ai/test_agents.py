@@ -10,7 +10,14 @@ from typing import Any
 
 import msgspec
 import pytest
-from pydantic_ai import Agent, FunctionToolset, ModelHTTPError, ModelRateLimitError, UsageLimits
+from pydantic_ai import (
+    Agent,
+    ApprovalRequired,
+    FunctionToolset,
+    ModelHTTPError,
+    ModelRateLimitError,
+    UsageLimits,
+)
 from pydantic_ai.capabilities import (
     AbstractCapability,
     DynamicCapability,
@@ -242,6 +249,31 @@ async def test_what_no_retry_mends_ends_the_run_at_once(ff) -> None:
     assert len(await run.attempts()) == 1
     with pytest.raises(TaskFailed, match="make the task async"):
         await (await ff.submit(plain)).result()
+
+
+doubter = Agent("test", name="doubter", capabilities=[FlowFabricDurability()])
+doubter.tool_plain(lambda: "sun", name="forecast")
+
+
+@doubter.tool
+def transfer(ctx: RunContext) -> str:
+    if not ctx.tool_call_approved:
+        raise ApprovalRequired
+    return "paid"
+
+
+@app.task(retries=1)
+async def doubts(ctx: Context) -> None:
+    await doubter.run("pay")
+    await ctx.step(ctx.unique_name("note"), list)
+    assert ctx.attempt
+
+
+async def test_a_retry_takes_no_approval_for_a_failed_branch(ff) -> None:
+    run = await ff.submit(doubts)
+    await run.approve()
+    await run.result()
+    assert not [line async for line in Client(ff.backend).run(run.id).log(follow=False)]
 
 
 class Summaries(AbstractCapability):

@@ -23,7 +23,7 @@ from pydantic_ai.durable_exec import (
     is_non_retryable,
     replay_scope,
 )
-from pydantic_ai.exceptions import RunTimedOut
+from pydantic_ai.exceptions import ApprovalRequired, CallDeferred, RunTimedOut
 from pydantic_ai.external_events import ExternalEventError, ExternalEventWaiter
 from pydantic_ai.messages import AgentStreamEvent, ModelResponse, ToolCallPart
 from pydantic_ai.models import Model, ModelRequestContext
@@ -43,12 +43,14 @@ from flowfabric.worker.errors import Paused, PermanentError
 from flowfabric.worker.input_digests import digest_input
 from flowfabric.worker.raised import failure_behind, mark
 from flowfabric.worker.replay.by_input import end_name, next_name, steps_here, take_name
+from flowfabric.worker.replay.failed_branches import CONTROL_FLOW
 from flowfabric.worker.replay.library_limits import LibraryLimit, note_step
 
 FRAME_TYPE: Final = "agent"
 _RUN_ID: Final = ContextVar[str | None]("flowfabric_agent_run", default=None)
 _TRUE_OF_US: Final = frozenset({"_records_unit_failures", "_suspends_by_ending_run"})
 """Fields of the engine's description that are private there: a release may drop them."""
+CONTROL_FLOW.extend((ApprovalRequired, CallDeferred))
 
 
 class FlowFabricDurability(BaseDurabilityCapability[AgentDepsT]):

@@ -28,6 +28,9 @@ if TYPE_CHECKING:
     from flowfabric.worker.calls import Members
     from flowfabric.worker.steps import Steps
 
+CONTROL_FLOW: Final[list[type[BaseException]]] = []
+"""Errors by which frameworks end a branch at each start alike, as for an approval. Their integrations add them."""
+
 
 class FailedBranches:
     """The failed branches of one start of a handler. Belongs to the worker's event loop."""
@@ -110,4 +113,4 @@ def _has_failed_outside_steps(branch: Task) -> bool:
     """Say whether a branch may have raised an error that no later start repeats. An unread one keeps its warning."""
     error = branch.exception() if is_retrieved(branch) else None
     stored = StepFailed | SignalTimeout | TooLateAgain | asyncio.CancelledError | PauseRequested
-    return error is None or not any(isinstance(each, stored) for each in errors_in(error))
+    return error is None or not any(isinstance(each, (stored, *CONTROL_FLOW)) for each in errors_in(error))
