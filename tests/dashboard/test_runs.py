@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import pytest
 from playwright.async_api import Page, expect
 
@@ -46,6 +48,16 @@ async def test_address_of_a_step(site: Site, page: Page) -> None:
     await page.reload()
     await expect(last).to_be_in_viewport()
     await expect(page.get_by_role("region", name="Returned")).to_contain_text("2999")
+
+
+async def test_times_of_a_narrow_timeline_stand_apart(site: Site, page: Page) -> None:
+    await page.goto(site.at("runs", await site.ended("stock.take", shelves=5)))
+    times = page.get_by_role("region", name="Timeline").locator(".axis > :visible")
+    for width in (1600, 1200, 400):
+        await page.set_viewport_size({"width": width, "height": 800})
+        await expect(times.last).to_be_visible()
+        boxes = [await each.bounding_box() for each in await times.all()]
+        assert all(one["x"] + one["width"] + 8 < other["x"] for one, other in pairwise(boxes)), width
 
 
 async def test_output_of_called_tasks(site: Site, page: Page) -> None:
