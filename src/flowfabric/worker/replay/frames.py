@@ -1,8 +1,8 @@
 """The frames that an attempt has written, so that readers do not show them again after each wait.
 
 The handler writes those outside of steps again, as it starts from its top. They are left out for as long as they are
-the same: from the first one that differs, all are written. So are all that follow the wait and a new step, except
-in branches beside that wait: a handler does not write the tokens again that it has relayed from a running step.
+the same: from the first one that differs, all are written. So are all that follow a new step, except
+in older branches beside it: a handler does not write the tokens again that it has relayed from a running step.
 
 A step runs again only if its end was not stored. It may write something else then, so all its frames are written, under
 a correlation id that replaces the earlier one.
@@ -62,8 +62,8 @@ class WrittenFrames:
         self._at: int = 0
         """How many this run of the handler has written, or left out."""
         self._differs_at: int | None = None
-        self._beside_wait: WeakSet[Task] | None = None
-        """The branches that may still be behind; None until the wait has ended."""
+        self._behind: WeakSet[Task] | None = None
+        """The branches that may still repeat frames. None: all, as no new step has begun."""
         self._begun_before: dict[str, int] = {}
         """How many beginnings of each unfinished step have written in earlier starts."""
         self._begun: dict[str, int] = {}
@@ -84,17 +84,19 @@ class WrittenFrames:
         self._at += 1
         return found
 
-    def note_end_of_wait(self) -> None:
-        """Note that the current task gets past a wait at which the handler stopped."""
+    def note_new_step(self) -> None:
+        """Note that the current task begins a new step or wait. Changed code may do so before stored ones."""
         run = self._run
-        if not (run.has_other_threads or steps_of(run).sequencer.is_behind):
-            self._beside_wait = WeakSet(each for each in run.branches or () if not each.done())
-            self._beside_wait -= with_creators(run.branches, [asyncio.current_task()])
+        if not (run.has_other_threads or steps_of(run).sequencer.passed_by):
+            if self._behind is None:
+                self._behind = WeakSet(each for each in run.branches or () if not each.done())
+            self._behind -= self._find_lineage()
 
     def _may_repeat(self) -> bool:
-        if self._beside_wait is None or not steps_of(self._run).sequencer.has_new:
-            return True
-        return not self._beside_wait.isdisjoint(with_creators(self._run.branches, [asyncio.current_task()]))
+        return self._behind is None or not self._behind.isdisjoint(self._find_lineage())
+
+    def _find_lineage(self) -> list[Task]:
+        return with_creators(self._run.branches, [asyncio.current_task()])
 
     async def _read(self) -> list[str]:
         # Not `is_resumed`: a worker that could not read a step has handed the run back after these frames.
