@@ -196,7 +196,7 @@ def _ids_on_demand(args: tuple[Any, ...]) -> Callable[[], list[str | None]]:
 
 
 def _state_for_tools(args: tuple[Any, ...]) -> Any:
-    """Return the state that a `ToolNode` reads by this private key if its input has only calls. A handoff returns it."""
+    """Return the state that a `ToolNode` reads by a private key if its input has only calls. Handoffs return it."""
     match args:
         case ([*_, {"type": "tool_call"}],):
             with suppress(RuntimeError, KeyError):  # the node is called by itself
