@@ -55,6 +55,8 @@ class Server(Node):
 
     def serves(self) -> bool:
         """Say whether it answers: one that still loads its data has started."""
+        if not Path(self.path).exists():  # it has no port yet, and another node may have drawn the same one
+            return False
         try:
             with Line(self.port) as line:
                 return bool(line("PING"))
