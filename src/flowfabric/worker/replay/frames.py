@@ -2,7 +2,7 @@
 
 The handler writes those outside of steps again, as it starts from its top. They are left out for as long as they are
 the same: from the first one that differs, all are written. So are all that follow a new step, except
-in older branches beside it: a handler does not write the tokens again that it has relayed from a running step.
+in older branches and other threads: a handler does not write the tokens again that it has relayed from a running step.
 
 A step runs again only if its end was not stored. It may write something else then, so all its frames are written, under
 a correlation id that replaces the earlier one.
@@ -24,7 +24,7 @@ from flowfabric.contract.payloads import Payload
 from flowfabric.contract.step import NOTE, StepDone
 from flowfabric.contract.stream import correlation_of_step
 from flowfabric.payloads.files import comparable
-from flowfabric.worker.attempt import Attempt
+from flowfabric.worker.attempt import OTHER_THREAD, Attempt
 from flowfabric.worker.branches import Task, with_creators
 from flowfabric.worker.in_step import SCOPE, is_in_step
 from flowfabric.worker.steps import steps_of
@@ -64,6 +64,10 @@ class WrittenFrames:
         self._differs_at: int | None = None
         self._behind: WeakSet[Task] | None = None
         """The branches that may still repeat frames. None: all, as no new step has begun."""
+        self._threads_ahead: set[int | None] = set()
+        """The threads that have begun a new step."""
+        self._has_reached_wait: bool = False
+        """This start has reached a wait that an earlier one left open."""
         self._begun_before: dict[str, int] = {}
         """How many beginnings of each unfinished step have written in earlier starts."""
         self._begun: dict[str, int] = {}
@@ -84,15 +88,25 @@ class WrittenFrames:
         self._at += 1
         return found
 
-    def note_new_step(self) -> None:
-        """Note that the current task begins a new step or wait. Changed code may do so before stored ones."""
-        run = self._run
-        if not (run.has_other_threads or steps_of(run).sequencer.passed_by):
-            if self._behind is None:
-                self._behind = WeakSet(each for each in run.branches or () if not each.done())
-            self._behind -= self._find_lineage()
+    def note_new_step(self, *, is_open_wait: bool) -> None:
+        """Note that the current task begins a step or wait without a stored end."""
+        self._has_reached_wait |= is_open_wait
+        if is_open_wait or self._is_before_stored_steps():
+            return
+        if self._behind is None:
+            self._behind = WeakSet(each for each in self._run.branches or () if not each.done())
+        self._behind -= self._find_lineage()
+        self._threads_ahead.add(OTHER_THREAD.get())
+
+    def _is_before_stored_steps(self) -> bool:
+        """Say whether changed code has begun something new, and has yet to reach the last stored step or wait."""
+        steps = steps_of(self._run)
+        passed_by = () if self._has_reached_wait else steps.sequencer.passed_by
+        return bool(passed_by) and not steps.was_requested(passed_by[-1])
 
     def _may_repeat(self) -> bool:
+        if (thread := OTHER_THREAD.get()) is not None:
+            return thread not in self._threads_ahead
         return self._behind is None or not self._behind.isdisjoint(self._find_lineage())
 
     def _find_lineage(self) -> list[Task]:
