@@ -31,6 +31,7 @@ async def publish(ctx: Context, text: str) -> str:
 
 @app.task
 async def vote(ctx: Context) -> str:
+    await ctx.sleep("think", "1ms")
     return (await ctx.wait_for_signal("go on", signers=distinct(1))).last.source
 
 
@@ -93,9 +94,12 @@ def test_two_people_approve_and_a_signal_follows(asking: Dev) -> None:
 def test_a_question_without_anything_to_show(asking: Dev) -> None:
     """The only question of a run needs no name, also if it shows nothing; what helps is said as it is typed."""
     run = suspended(asking, "vote")
-    assert f"flowfabric approve {run}" in flowfabric("describe", run, cwd=asking.folder).stdout
+    while "go on" not in (described := flowfabric("describe", run, cwd=asking.folder).stdout):
+        pass
+    assert f"flowfabric approve {run}" in described
     assert flowfabric("approve", run, "--as", "anna", cwd=asking.folder).returncode == 0
     assert flowfabric("wait", run, cwd=asking.folder).stdout.strip('"\n') == "anna"
+    assert "finished    think (time passed), go on\n" in flowfabric("describe", run, cwd=asking.folder).stdout
 
 
 def test_links(asking: Dev) -> None:

@@ -330,7 +330,7 @@ async def _with_steps(
         beside.append(("told early", ", ".join(f"{each.key} ({each.signals:,})" for each in early)))
     steps = tuple(step for step in journal.steps if not step.is_note)
     if steps:
-        beside.append(("finished", _steps(steps)))
+        beside.append(("finished", _steps(steps, journal)))
     after = [name for name, _ in found].index("state") + 1
     return [*found[:after], *beside, *found[after:]]
 
@@ -372,11 +372,16 @@ def _waitpoint(waitpoint: WaitpointInfo, now_ms: int) -> str:
     return text + (f", signals so far: {waitpoint.signals}" if waitpoint.signals else "")
 
 
-def _steps(steps: tuple[StepInfo, ...]) -> str:
+def _steps(steps: tuple[StepInfo, ...], journal: Journal) -> str:
     """Name the latest steps in the order in which they finished."""
-    shown = [
-        step.name if step.outcome == "done" else f"{step.name} ({step.outcome.replace('_', ' ')})"
-        for step in steps[-STEPS_SHOWN:]
-    ]
+    approvals = {each.key for each in journal.waitpoints if each.digest}
+
+    def outcome(step: StepInfo) -> str:
+        if step.outcome != "timed_out":
+            return " (failed)" if step.outcome == "failed" else ""
+        # The journal does not tell a sleep from a wait for a signal.
+        return " (timed out)" if step.started_at_ms or step.name in approvals else " (time passed)"
+
+    shown = [step.name + outcome(step) for step in steps[-STEPS_SHOWN:]]
     more = len(steps) - len(shown)
     return (f"{more:,} more, then " if more else "") + ", ".join(shown)
