@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
 from contextlib import suppress
 from dataclasses import fields, is_dataclass, replace
 from enum import Enum
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, Literal, TypeVar, cast
 
 import msgspec
 from langchain_core.messages import AIMessage, BaseMessage
@@ -32,6 +32,7 @@ from pydantic_core import to_jsonable_python
 
 from flowfabric.contract.errors import Misuse
 from flowfabric.worker.attempt import current_attempt
+from flowfabric.worker.changed_steps import names_in
 from flowfabric.worker.context import Context, SyncContext, current_context
 from flowfabric.worker.errors import PermanentError
 from flowfabric.worker.input_digests import SCALARS, digest_input
@@ -81,7 +82,10 @@ def once(node: NodeT) -> NodeT:
         async def call_async(state: Any, config: RunnableConfig) -> Any:
             return await runnable.ainvoke(state, config)
 
-        return cast("NodeT", RunnableLambda(once(call), once(call_async), name=runnable.get_name()))
+        kept: Any = RunnableLambda(once(call), once(call_async), name=runnable.get_name())
+        # LangGraph's cache tells the nodes of graphs apart by their functions.
+        function: Any = getattr(runnable, "func", None)
+        return cast("NodeT", functools.update_wrapper(kept, function, ("__module__", "__qualname__"), ()))
     if inspect.iscoroutinefunction(node) or inspect.iscoroutinefunction(type(node).__call__):
         return cast("NodeT", _async_node(node))
     return cast("NodeT", _plain_node(node))
@@ -97,7 +101,7 @@ def once_per_node(graph: GraphT, *, besides: str | Collection[str] = ()) -> Grap
             f"once_per_node takes a compiled StateGraph, not {type(graph).__name__}: call compile() first, "
             "or put `once` under each `@task` of an entrypoint"
         )
-    left_out, seen = {besides} if isinstance(besides, str) else set(besides), set[str]()
+    left_out, seen = set(names_in(besides)), set[str]()
 
     def with_steps(each: Any) -> Any:
         seen.update(each.nodes)
@@ -107,11 +111,8 @@ def once_per_node(graph: GraphT, *, besides: str | Collection[str] = ()) -> Grap
                 continue
             if isinstance(cast("object", node.bound), CompiledStateGraph):
                 nodes[name] = node.copy({"bound": (inner := with_steps(node.bound)), "subgraphs": [inner]})
-                continue
-            nodes[name] = node.copy({"bound": (kept := once(node.bound))})
-            # LangGraph's cache tells the nodes of graphs apart by their functions.
-            function: Any = getattr(node.bound, "func", None)
-            functools.update_wrapper(kept, function, ("__module__", "__qualname__"), ())
+            else:
+                nodes[name] = node.copy({"bound": once(node.bound)})
         return each.copy({"nodes": nodes})
 
     copied = with_steps(graph)
@@ -191,7 +192,7 @@ def _message_ids(value: Any) -> list[str | None]:
 
 
 def _ids_on_demand(args: tuple[Any, ...]) -> Callable[[], list[str | None]]:
-    """Most stored results need no ids of the input, and a replay would search the whole conversation for each."""
+    """Return a function for the ids of the input's messages. Most stored results need none, and the search is slow."""
     return functools.cache(lambda: _message_ids(args[:1]) or _message_ids(_state_for_tools(args[:1])))
 
 
@@ -199,11 +200,9 @@ def _state_for_tools(args: tuple[Any, ...]) -> Any:
     """Return the state that a `ToolNode` reads by a private key if its input has only calls. Handoffs return it."""
     match args:
         case ([*_, {"type": "tool_call"}],):
-            with suppress(RuntimeError, KeyError):  # the node is called by itself
-                return (get_config().get("configurable", {})["__pregel_read_state"] or tuple)()
+            return (_config("configurable").get("__pregel_read_state") or tuple)()
         case _:
-            pass
-    return None
+            return None
 
 
 def _take_name(node: Callable[..., Any], args: tuple[Any, ...]) -> Coroutine[Any, Any, str]:
@@ -218,25 +217,25 @@ def _without_id(value: Any) -> Any:
     return [getattr(value, field, None) for field in ("type", "content", "tool_calls")]
 
 
-def _metadata() -> dict[str, Any]:
+def _config(part: Literal["metadata", "configurable"]) -> dict[str, Any]:
     try:
-        return get_config().get("metadata", {})
+        return get_config().get(part, {})
     except RuntimeError:  # the node is called by itself
         return {}
 
 
 def _node_here() -> str:
-    return f"node {name!r}" if (name := _metadata().get("langgraph_node")) else "a node"
+    return f"node {name!r}" if (name := _config("metadata").get("langgraph_node")) else "a node"
 
 
 def _task_path() -> str:
     """Return the node and the graphs around it, each with an id that is new at each start of the task."""
-    return str(_metadata().get("langgraph_checkpoint_ns", ""))
+    return str(_config("metadata").get("langgraph_checkpoint_ns", ""))
 
 
 def _place(node: Callable[..., Any]) -> str:
     """Name where in the graph a node runs, the same at each start of the task."""
-    metadata = _metadata()
+    metadata = _config("metadata")
     if "langgraph_step" not in metadata:
         return getattr(node, "__name__", type(node).__name__)
     nodes = (part.partition(":")[0] for part in _task_path().split("|"))

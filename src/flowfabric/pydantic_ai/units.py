@@ -208,15 +208,19 @@ async def _find_despite_digest(steps: Steps, name: str) -> str:
     kept, place = steps.journal.kept, _DIGEST.sub("", name)
     if kept is None or (name in kept.steps and name not in steps.names) or not steps.sequencer.is_behind:
         return name
+
+    def find_alike() -> str | None:
+        alike = (each for each in kept.steps if each.startswith(place) and _DIGEST.sub("", each) == place)
+        return next((each for each in alike if each not in steps.names), None)
+
+    if find_alike() is None:
+        return name
     (seekers := _SEEKERS.setdefault((steps, place), [])).append(name)
     try:
         await instantly(steps.run, _let_others_begin())
     finally:
         _SEEKERS.pop((steps, place), None)
-    if len(seekers) > 1:
-        return name
-    alike = (each for each in kept.steps if each.startswith(place) and _DIGEST.sub("", each) == place)
-    return next((each for each in alike if each not in steps.names), name)
+    return name if len(seekers) > 1 else find_alike() or name
 
 
 async def _let_others_begin() -> None:

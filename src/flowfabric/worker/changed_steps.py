@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Any, Final, Literal
 
@@ -71,7 +71,7 @@ def former_names(function: Callable[..., Any], arguments: dict[str, Any]) -> Seq
     return names_in(arguments.pop("formerly"))
 
 
-def names_in(formerly: Names | None) -> Sequence[str]:
+def names_in(formerly: str | Collection[str] | None) -> Sequence[str]:
     """Return one former name, or several, as a sequence."""
     return (formerly,) if isinstance(formerly, str) else tuple(formerly or ())
 
