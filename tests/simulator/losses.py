@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 
+from flowfabric.contract.ids import execution_partition
 from tests.simulator.history import History
 
 ENDS = ("execution.complete", "execution.fail", "execution.delay", "suspension.suspend", "lease.release")
@@ -25,7 +26,7 @@ def note_losses(now: sqlite3.Connection, snapshot: sqlite3.Connection) -> None:
     # Retention may have removed a run that the snapshot never had. Its key is lost all the same.
     keys, kept = (set(each.execute("SELECT execution_id FROM idempotency")) for each in (now, snapshot))
     for (run,) in sorted(keys - kept):
-        History.current.note("lost", run, partition=int(run[4 : run.index("}")]), is_held=False)
+        History.current.note("lost", run, partition=execution_partition(run), is_held=False)
 
 
 def find_changed_partitions(history: History) -> set[int]:

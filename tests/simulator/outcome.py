@@ -15,6 +15,7 @@ from flowfabric.contract.attempt import AttemptList
 from flowfabric.contract.budget import BudgetList, BudgetListUsage
 from flowfabric.contract.errors import ExecutionNotFound
 from flowfabric.contract.execution import ExecutionList, ExecutionReadResult
+from flowfabric.contract.ids import execution_partition
 from flowfabric.contract.lease import LeaseHistory, LeasesClaimed, LeaseTaken
 from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG
 from flowfabric.contract.signal import SignalList
@@ -164,7 +165,7 @@ class Outcome:
         if self.has_all_writes:
             return False
         if not self.has_own_clock:
-            return run is None or int(run[4 : run.index("}")]) in self._changed_partitions
+            return run is None or execution_partition(run) in self._changed_partitions
         found = self.runs.get(run)
         return (
             found is None
