@@ -24,7 +24,7 @@ _OF_ATTEMPT: Final = (
 )
 """The optional parts that lead back to an attempt. A late call of its context makes new ones."""
 _OF_STEPS: Final = (
-    *("sequencer", "failures", "failed_branches", "cleanups", "_cancels", "_large", "_unseen"),
+    *("sequencer", "failures", "failed_branches", "cleanups", "_cancels", "_large", "unseen"),
     *("waits", "inboxes", "recounts", "undos", "reuse"),
 )
 """The parts that lead back to its steps. A late call is refused before it needs one."""

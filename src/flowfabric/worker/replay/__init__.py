@@ -20,7 +20,8 @@ The rule:
 `sequencer` carries out 1 to 4, with `turns` and `writes`, and `failures` 5. `timers` and `interception` make events of
 timers, with `cancel_scopes` for AnyIO and `library_limits` for agents. `clock_watches` is for code that
 reads a clock after a timer.
-`large_results` reads a result before its turn. `unseen` has the results that a start requests again.
+`large_results` reads a result before its turn. `unseen` has the results that a start requests again, and `late_results`
+stores that of a cancelled thread.
 `late_cancels` lets a stored result arrive before a cancel, and `cleanups` gives a slow cancel a turn. `in_pause` has
 the timers and cancels while a pause waits for running steps.
 `open_waits` suspends a handler that runs no step, and `outside_steps` warns of other work that this cuts off. `watch`

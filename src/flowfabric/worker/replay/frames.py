@@ -1,8 +1,9 @@
 """The frames that an attempt has written, so that readers do not show them again after each wait.
 
-The handler writes those outside of steps again, as it starts from its top. They are left out for as long as they are
-the same: from the first one that differs, all are written. So are all that follow a new step, except
-in older branches and other threads: a handler does not write the tokens again that it has relayed from a running step.
+The handler writes those outside of steps again, as it starts from its top, but not the tokens that it has relayed from
+a running step. So a frame is left out if it comes among the stored ones, behind the last match. From the first other
+frame on, all are written. So are all that follow a new step or event. Older branches and other threads may
+just be slow: their frame is left out if it is the very next one.
 
 A step runs again only if its end was not stored. It may write something else then, so all its frames are written, under
 a correlation id that replaces the earlier one.
@@ -12,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+from contextlib import suppress
 from functools import lru_cache
 from typing import Final
 from weakref import WeakSet
@@ -63,11 +65,9 @@ class WrittenFrames:
         """How many this run of the handler has written, or left out."""
         self._differs_at: int | None = None
         self._behind: WeakSet[Task] | None = None
-        """The branches that may still repeat frames. None: all, as no new step has begun."""
+        """The branches that may still repeat frames. None: all, as nothing new has happened."""
         self._threads_ahead: set[int | None] = set()
-        """The threads that have begun a new step."""
-        self._has_reached_wait: bool = False
-        """This start has reached a wait that an earlier one left open."""
+        """The threads that repeat none."""
         self._begun_before: dict[str, int] = {}
         """How many beginnings of each unfinished step have written in earlier starts."""
         self._begun: dict[str, int] = {}
@@ -81,6 +81,9 @@ class WrittenFrames:
         hasher = _hasher_of(payload.content_type, *more).copy()
         hasher.update(comparable(payload))
         digest = hasher.hexdigest()
+        if self._behind is None and self._at < len(known) and known[self._at] != digest:
+            with suppress(ValueError):  # skip tokens that were relayed from a step
+                self._at = known.index(digest, self._at)
         found = self._at < len(known) and known[self._at] == digest and self._may_repeat()
         if not found:
             self._differs_at = self._at if self._differs_at is None else self._differs_at
@@ -88,29 +91,27 @@ class WrittenFrames:
         self._at += 1
         return found
 
-    def note_new_step(self, *, is_open_wait: bool) -> None:
-        """Note that the current task begins a step or wait without a stored end."""
-        self._has_reached_wait |= is_open_wait
-        if is_open_wait or self._is_before_stored_steps():
+    def end_repetition(self, task: Task | None) -> None:
+        """Note that a task begins a new step or wait, or gets a new event."""
+        if self._is_before_stored_steps():
             return
         if self._behind is None:
             self._behind = WeakSet(each for each in self._run.branches or () if not each.done())
-        self._behind -= self._find_lineage()
+        self._behind -= with_creators(self._run.branches, [task])
         self._threads_ahead.add(OTHER_THREAD.get())
 
     def _is_before_stored_steps(self) -> bool:
         """Say whether changed code has begun something new, and has yet to reach the last stored step or wait."""
         steps = steps_of(self._run)
-        passed_by = () if self._has_reached_wait else steps.sequencer.passed_by
+        passed_by = () if steps.has_reached_wait else steps.sequencer.passed_by
         return bool(passed_by) and not steps.was_requested(passed_by[-1])
 
     def _may_repeat(self) -> bool:
         if (thread := OTHER_THREAD.get()) is not None:
             return thread not in self._threads_ahead
-        return self._behind is None or not self._behind.isdisjoint(self._find_lineage())
-
-    def _find_lineage(self) -> list[Task]:
-        return with_creators(self._run.branches, [asyncio.current_task()])
+        if self._behind is None:
+            return True
+        return not self._behind.isdisjoint(with_creators(self._run.branches, [asyncio.current_task()]))
 
     async def _read(self) -> list[str]:
         # Not `is_resumed`: a worker that could not read a step has handed the run back after these frames.

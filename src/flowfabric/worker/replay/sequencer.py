@@ -504,6 +504,7 @@ class Sequencer:
         else:
             self.expired.append(timer)
             self._steps.cleanups.begin_turn(())
+            self._steps.advance(timer.task)
             timer.fire()
             await self._let_handler_run()
 
