@@ -43,6 +43,7 @@ BLOCKS = (*["series", "first", "gather"] * 2, "first", "reserve", "background", 
 app = App("numbers")
 paid: Counter[str] = Counter()
 results: list[Any] = []
+shared: dict[Context, asyncio.Task[Any]] = {}
 delayed: set[str] = set()
 
 Plan = list
@@ -51,7 +52,7 @@ Plan = list
 
 @pytest.fixture
 def flowfabric_app() -> App:
-    for each in (paid, results, delayed):
+    for each in (paid, results, delayed, shared):
         each.clear()
     return app
 
@@ -78,8 +79,9 @@ def draw_races(chance: random.Random) -> Plan:
         ["gather", 0, ["unwinds", 0], ["step", 2]],
         ["reserve", 0, ["unwinds", 0]],
     ]
+    winner = chance.choice([["step", 1], ["step", 1], GIVE, ["shared", 1]])
     races = (
-        [way, 0, *chance.sample([["step", 1], chance.choice(losers)], 2)]
+        [way, 0, *chance.sample([winner, chance.choice(losers)], 2)]
         for way in chance.choices([*RACES, *RACES, "first"], k=3)
     )
     plain = [["series", 0, ["step", 1], STEP], ["series", 0, ["gather", 0, ["step", 1]], STEP]]
@@ -174,6 +176,10 @@ async def play(ctx: Context, plan: Plan, name: str) -> Any:
                 await ctx.using(retries=1, backoff=3, timeout=4).step(name, fail, seconds)
         case "idle":
             await asyncio.sleep(seconds)  # sleeps: by virtual time
+        case "shared":  # one result wakes several branches
+            if ctx not in shared:
+                shared[ctx] = asyncio.create_task(ctx.step("shared", pay, "shared", seconds))
+            await asyncio.shield(shared[ctx])
         case "unwinds":
             await ctx.step(name, unwind_slowly)
         case "outer":
@@ -304,6 +310,15 @@ PLANS = [
         for way in ("group", "timeout")
         for seconds in (1, 2)
         for losers in itertools.permutations([["links", seconds], ["wait", 0]])
+    ),
+    *(
+        ["gather", 0, *(["series", 0, ["race", 0, winner, each], STEP] for each in losers)]
+        for winner, kinds in (
+            (GIVE, [["nap", 2], ["map", 2]]),
+            (["shared", 1], [["unwinds", 2], ["nap", 2]]),
+            (["shared", 1], [["links", 1], ["map", 2]]),
+        )
+        for losers in itertools.permutations(kinds)
     ),
     *(draw(random.Random(seed)) for seed in range(SEEDS)),
     *(draw_races(random.Random(seed)) for seed in range(SEEDS // 2)),

@@ -5,8 +5,9 @@ cleanup has begun, and another one has the turn of its end. Without the second, 
 Before a result or failure, the first entry says that the function has caught the cancel, or was shielded from it. A
 later start drops the cancel, too.
 
-In a turn of several results each cancel counts as slow. A function may take a few rounds of the event loop to end, and
-these would decide which branch goes on first.
+Beside other branches, and in a turn of several results, each cancel counts as slow. A function may take a few rounds of
+the event loop to end, and these would decide which branch goes on first. The same holds for a wait or call that is
+cancelled in a request to the store: the answer may have woken it already.
 """
 
 from __future__ import annotations
@@ -66,14 +67,24 @@ class Cleanups:
         """Say whether the cleanup of a step has an entry for its beginning."""
         return names_of_cleanup(self._steps.name_next_cancel(name))[0] in self._slow
 
-    async def end(self, name: str, error: BaseException, *, took_rounds: bool = False) -> None:
-        """Wait for the turn of a step or wait that has ended of a cancel, if that took time."""
+    async def cut(
+        self, name: str, began_at_ms: int, error: BaseException, *, took_rounds: bool = False
+    ) -> None:
+        """Cut a step, wait or call whose work has raised, in its turn."""
+        with self._steps.cut_on_error(name, began_at_ms):
+            await self._end(name, error, took_rounds=took_rounds)
+        self._steps.cut(name, began_at_ms, error)
+
+    async def _end(self, name: str, error: BaseException, *, took_rounds: bool = False) -> None:
+        """Wait for the turn of a cancel's end, if that took time."""
         steps = self._steps
+        name = steps.calls.by_key.get(name, name)  # a later start requests the call first
         begun, ended = names_of_cleanup(steps.name_next_cancel(name))
         if not steps.is_given_up_by(error) or (kept := steps.journal.kept) is None:
             return
         has_room = len(kept.steps) + 2 * len(self._slow) < ENTRIES_MAX
-        may_race = self._is_turn_shared or (took_rounds and self._has_rivals)
+        others = steps.run.open_branches - (asyncio.current_task() is not steps.run.own_task)
+        may_race = self._is_turn_shared or others > 0 or (took_rounds and self._has_rivals)
         if may_race and has_room and not (name in steps.inner or is_cancelled_by_choice()):
             self._begin(name, error)
         if begun in self._slow:
@@ -123,10 +134,13 @@ class Cleanups:
                 raise
             self._begin(name, error)
             if end is not None or outcome is None:
-                await self.end(name, error)
+                await self._end(name, error)
                 raise
             if given_up in kept.steps:  # a second cancel came while the outcome was stored
                 raise
+        else:
+            if end is not None and given_up not in kept.steps:  # the handler had not awaited the cancel
+                self._steps.departures.uncut[name] = True
         finally:
             turn.cancel()
 
