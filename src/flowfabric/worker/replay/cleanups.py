@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 from flowfabric.contract.payloads import Payload
 from flowfabric.contract.step import NOTE, StepDone
 from flowfabric.deadlines import cancels_of, is_in_cancelled_scope, shield_from_scopes
+from flowfabric.worker.branches import Task
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.replay.first import is_cancelled_by_choice
 from flowfabric.worker.replay.turns import NEW, just_before, stored_turn
@@ -45,10 +46,12 @@ class Cleanups:
         self.cancels_before: Final[dict[str, int]] = {}
         """By step: the cancels that its task had when its function began."""
         self._is_turn_shared: bool = False
+        self._timed: Task | None = None
+        """The task whose timer has this turn. A cancel of its own step wakes no other branch."""
 
-    def begin_turn(self, batch: Sequence[Write]) -> None:
+    def begin_turn(self, batch: Sequence[Write], timed: Task | None = None) -> None:
         """Note the entries that reach the handler now. Their turn lasts until the next one, through instant calls."""
-        inner = self._steps.inner
+        inner, self._timed = self._steps.inner, timed
         self._is_turn_shared = len(batch) > 1 and sum(step.name not in inner for step, _ in batch if step) > 1
 
     def look(self) -> None:
@@ -62,6 +65,10 @@ class Cleanups:
     @property
     def _has_rivals(self) -> bool:
         return bool(self._steps.run.open_branches) or self._steps.sequencer.has_timers
+
+    def _is_beside_branches(self) -> bool:
+        run, task = self._steps.run, asyncio.current_task()
+        return task is not self._timed and run.open_branches > (task is not run.own_task)
 
     def is_slow(self, name: str) -> bool:
         """Say whether the cleanup of a step has an entry for its beginning."""
@@ -83,8 +90,7 @@ class Cleanups:
         if not steps.is_given_up_by(error) or (kept := steps.journal.kept) is None:
             return
         has_room = len(kept.steps) + 2 * len(self._slow) < ENTRIES_MAX
-        others = steps.run.open_branches - (asyncio.current_task() is not steps.run.own_task)
-        may_race = self._is_turn_shared or others > 0 or (took_rounds and self._has_rivals)
+        may_race = self._is_turn_shared or self._is_beside_branches() or (took_rounds and self._has_rivals)
         if may_race and has_room and not (name in steps.inner or is_cancelled_by_choice()):
             self._begin(name, error)
         if begun in self._slow:

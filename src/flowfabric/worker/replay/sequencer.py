@@ -503,7 +503,7 @@ class Sequencer:
             self._run.loop.call_at(timer.due_at + owed_s, self._fall_due, timer)
         else:
             self.expired.append(timer)
-            self._steps.cleanups.begin_turn(())
+            self._steps.cleanups.begin_turn((), timer.task)
             self._steps.advance(timer.task)
             timer.fire()
             await self._let_handler_run()
