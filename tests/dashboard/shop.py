@@ -130,9 +130,9 @@ async def offer(ctx: Context) -> None:
 
 
 @app.task(name="stock.take")
-async def take(ctx: Context, shelves: int) -> int:
+async def take(ctx: Context, shelves: int, word: str = "shelf") -> int:
     """Thousands of steps."""
-    return sum(await asyncio.gather(*(ctx.step(f"shelf {shelf}", int, shelf) for shelf in range(shelves))))
+    return sum(await asyncio.gather(*(ctx.step(f"{word} {shelf}", int, shelf) for shelf in range(shelves))))
 
 
 @app.task(name="paper.cut", show=["customer"])

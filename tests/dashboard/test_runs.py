@@ -60,6 +60,14 @@ async def test_times_of_a_narrow_timeline_stand_apart(site: Site, page: Page) ->
         assert all(one["x"] + one["width"] + 8 < other["x"] for one, other in pairwise(boxes)), width
 
 
+async def test_a_long_name_of_a_step_ends_inside_its_column(site: Site, page: Page) -> None:
+    await page.goto(site.at("runs", await site.ended("stock.take", shelves=2, word="long " * 40)))
+    cell = page.get_by_role("region", name="Timeline").locator(".name", has_text="long").first
+    await expect(cell).to_be_visible()
+    column, text = await cell.bounding_box(), await cell.locator("> span", has_text="long").bounding_box()
+    assert text["x"] + text["width"] <= column["x"] + column["width"]
+
+
 async def test_output_of_called_tasks(site: Site, page: Page) -> None:
     """It comes live and from any depth, each line with the name of its call; a chosen call shows its own alone."""
     shop.opened.clear()
