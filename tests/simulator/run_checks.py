@@ -374,12 +374,13 @@ def _is_to_be_undone(
 
 
 def _has_failed_with_cause(outcome: Outcome, history: History, run: str) -> bool:
-    """Whether a run's undoing has lost too many workers, or its replay ends before a local function.
+    """Whether the undoing of a run or a caller has lost too many workers, or its replay ends before a local function.
 
     New steps end it, and so does the rerun of a call whose result is not stored. No replay repeats the cleanup after
     a worker has stopped the task.
     """
-    undoings = (each for each in outcome.runs.values() if each.info.tags.get(UNDOES_TAG) == run)
+    above = {each.info.execution_id for each in outcome.lineage(run)}
+    undoings = (each for each in outcome.runs.values() if each.info.tags.get(UNDOES_TAG) in above)
     is_changed = len({note.version for note in history.notes["changes"] if note.run == run}) > 1
     is_changed |= _has_lost_a_result(outcome, history, run) or was_tidied_in_a_drain(history, run)
     return any(
