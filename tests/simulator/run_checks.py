@@ -374,20 +374,23 @@ def _is_to_be_undone(
 
 
 def _has_failed_with_cause(outcome: Outcome, history: History, run: str) -> bool:
-    """Whether the undoing of a run or a caller has lost too many workers, or its replay ends before a local function.
+    """Whether its undoing or a caller's has lost too many workers, or its own replay ends before a local function.
 
     New steps end it, and so does the rerun of a call whose result is not stored. No replay repeats the cleanup after
     a worker has stopped the task.
     """
     above = {each.info.execution_id for each in outcome.lineage(run)}
-    undoings = (each for each in outcome.runs.values() if each.info.tags.get(UNDOES_TAG) in above)
+    failed = [
+        (each.info.tags.get(UNDOES_TAG), each.result)
+        for each in outcome.runs.values()
+        if each.state == "failed"
+    ]
     is_changed = len({note.version for note in history.notes["changes"] if note.run == run}) > 1
     is_changed |= _has_lost_a_result(outcome, history, run) or was_tidied_in_a_drain(history, run)
     return any(
-        each.result.category == "process_lost"
-        or (is_changed and "how local undoes this is not known" in each.result.message)
-        for each in undoings
-        if each.state == "failed"
+        (undone in above and result.category == "process_lost")
+        or (undone == run and is_changed and "how local undoes this is not known" in result.message)
+        for undone, result in failed
     )
 
 

@@ -79,7 +79,7 @@ def draw_races(chance: random.Random) -> Plan:
         ["gather", 0, ["unwinds", 0], ["step", 2]],
         ["reserve", 0, ["unwinds", 0]],
     ]
-    winner = chance.choice([["step", 1], ["step", 1], GIVE, ["shared", 1]])
+    winner = chance.choice([["step", 1], ["step", 1], GIVE, SHARED])
     races = (
         [way, 0, *chance.sample([winner, chance.choice(losers)], 2)]
         for way in chance.choices([*RACES, *RACES, "first"], k=3)
@@ -254,7 +254,7 @@ async def plays(ctx: Context, plan: Plan) -> None:
     await ctx.sleep("rest", 1)
 
 
-STEP, GIVE = ["step", 0], ["give", 0]
+STEP, GIVE, SHARED = ["step", 0], ["give", 0], ["shared", 1]
 REPORTS = ["series", 0, ["progress", 0], STEP]
 AT_ONCE = ["first", 0, GIVE, ["step", 2]]
 PLANS = [
@@ -312,13 +312,13 @@ PLANS = [
         for losers in itertools.permutations([["links", seconds], ["wait", 0]])
     ),
     *(
-        ["gather", 0, *(["series", 0, ["race", 0, winner, each], STEP] for each in losers)]
-        for winner, kinds in (
-            (GIVE, [["nap", 2], ["map", 2]]),
-            (["shared", 1], [["unwinds", 2], ["nap", 2]]),
-            (["shared", 1], [["links", 1], ["map", 2]]),
+        ["gather", 0, *(["series", 0, [way, 0, *rivals], STEP] for way, *rivals in races)]
+        for races in (
+            [["race", ["nap", 2], GIVE], ["race", GIVE, ["map", 2]], ["race", GIVE, ["nap", 2]]],
+            [*[["anyio_race", SHARED, ["links", 1]]] * 2, ["anyio_race", ["idle", 2], SHARED]],
+            [["race", SHARED, ["tries", 1]], ["race", ["tries", 1], SHARED], ["race", SHARED, ["links", 1]]],
+            [["race", ["unwinds", 2], SHARED], ["race", ["nap", 2], SHARED], ["first", ["call", 2], SHARED]],
         )
-        for losers in itertools.permutations(kinds)
     ),
     *(draw(random.Random(seed)) for seed in range(SEEDS)),
     *(draw_races(random.Random(seed)) for seed in range(SEEDS // 2)),
