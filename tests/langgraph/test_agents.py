@@ -18,7 +18,7 @@ from langgraph.types import CachePolicy, Command
 from pydantic import BaseModel
 
 import flowfabric
-from flowfabric import App, Client, Context, SyncContext
+from flowfabric import App, Context, SyncContext
 from flowfabric.contract.errors import Misuse
 from flowfabric.langgraph import once_per_node
 
@@ -115,10 +115,6 @@ def asks_plainly(ctx: SyncContext, options: str) -> list[str]:
     return describe(state)
 
 
-async def log_of(ff: Any, run: Any) -> list[str]:
-    return [line.text async for line in Client(ff.backend).run(run.id).log(follow=False)]
-
-
 @pytest.mark.parametrize("task", [asks, asks_plainly])
 @pytest.mark.parametrize("options", OPTIONS)
 async def test_an_agent_pays_once(ff: Any, task: Any, options: str) -> None:
@@ -126,7 +122,7 @@ async def test_an_agent_pays_once(ff: Any, task: Any, options: str) -> None:
     paid.clear()
     run = await ff.submit(task, options)
     assert (await run.result(), paid) == expected
-    assert not await log_of(ff, run)
+    assert not await run.log()
 
 
 def test_a_crash_repeats_one_tool(ff: Any) -> None:
@@ -157,7 +153,7 @@ async def test_people_decide_about_tools(ff: Any) -> None:
     await run.approve()
     await run.reject()
     assert (await run.result())[-1] == "model 3"
-    assert (paid, await log_of(ff, run)) == ({"model": 3, "Rome": 1, "Oslo": 1}, [])
+    assert (paid, await run.log()) == ({"model": 3, "Rome": 1, "Oslo": 1}, [])
 
 
 async def review(_: Any) -> None:

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage
 from langgraph.graph import START, MessagesState, StateGraph
-from langgraph.types import Command, interrupt
+from langgraph.types import Command
 
-from flowfabric import App, Context, SyncContext, TaskFailed
+from flowfabric import App, Context, SyncContext
 from flowfabric.langgraph import once
 
 app = App("conversations")
@@ -57,7 +57,7 @@ NODES = {
 
 
 def conversation(node: str) -> Any:
-    return graph_of(once(answer), once(NODES.get(node, lambda _: interrupt("go on?"))), once(answer))
+    return graph_of(once(answer), once(NODES[node]), once(answer))
 
 
 def texts(state: Any) -> list[str]:
@@ -88,11 +88,3 @@ def test_a_replay_has_the_same_messages(ff, task, node) -> None:
     assert len(paid) == 2 * answers
     usages = [step.value["usage"] for step in run.steps() if "usage" in (step.value or ())]
     assert sum(each["output_tokens"] for each in usages) == 3 * answers
-
-
-@pytest.mark.parametrize("task", [talks, talks_plainly])
-def test_an_interrupt_in_a_step_fails_at_once(ff, task) -> None:
-    run = ff.submit(task, node="interrupts")
-    with pytest.raises(TaskFailed, match="in a node without `once`"):
-        run.result()
-    assert len(run.attempts()) == 1

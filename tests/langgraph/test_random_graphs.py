@@ -13,7 +13,7 @@ from langchain_core.runnables import RunnableLambda
 from langgraph.graph import START, StateGraph
 from langgraph.types import RetryPolicy, Send
 
-from flowfabric import App, Client, Context, SyncContext, current_context
+from flowfabric import App, Context, SyncContext, current_context
 from flowfabric.langgraph import once
 from flowfabric.worker.replay import by_input
 
@@ -109,5 +109,4 @@ async def test_a_graph_ends_alike(ff, task, seed, monkeypatch) -> None:
     assert await run.result() == expected
     assert not {name for name, times in paid.items() if times != 2}
     assert all("ConnectionError" in each.failure.message for each in await run.attempts() if each.failure)
-    lines = Client(ff.backend).run(run.id).log()
-    assert not [line.text async for line in lines if "swap" in line.text or "stands still" in line.text]
+    assert not [line for line in await run.log() if "swap" in line or "stands still" in line]

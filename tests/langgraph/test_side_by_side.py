@@ -224,4 +224,4 @@ async def test_a_retried_item_does_not_get_the_result_of_the_next(ff) -> None:
     run = await ff.submit(writes_a_batch)
     assert await run.result() == ["on a", "on b", "on c"]
     assert paid == Counter("abc")
-    assert not [line async for line in Client(ff.backend).run(run.id).log()]
+    assert not await run.log()

@@ -18,7 +18,7 @@ from langgraph.pregel import _retry
 from langgraph.runtime import Runtime
 from langgraph.types import RetryPolicy, TimeoutPolicy
 
-from flowfabric import App, Client, Context
+from flowfabric import App, Context
 from flowfabric.langgraph import once
 from flowfabric.virtual_time import loop_time
 
@@ -97,7 +97,7 @@ async def test_graphs_end_alike(ff, seed: int) -> None:
     run = await ff.submit(runs_graphs, seed=seed)
     await run.result()
     assert seen == 3 * seen[:1]
-    assert not [line.text async for line in Client(ff.backend).run(run.id).log()]
+    assert not await run.log()
 
 
 async def hang_once(state: State) -> State:

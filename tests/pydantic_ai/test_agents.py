@@ -273,7 +273,7 @@ async def test_a_retry_takes_no_approval_for_a_failed_branch(ff) -> None:
     run = await ff.submit(doubts)
     await run.approve()
     await run.result()
-    assert not [line async for line in Client(ff.backend).run(run.id).log(follow=False)]
+    assert not await run.log()
 
 
 class Summaries(AbstractCapability):

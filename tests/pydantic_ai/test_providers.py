@@ -18,7 +18,7 @@ from pydantic_ai.models.openai import OpenAIChatModel, OpenAICompaction, OpenAIR
 from pydantic_ai.providers.openai import OpenAIProvider
 from structlog.testing import capture_logs
 
-from flowfabric import App, Client, Context, StepFailed
+from flowfabric import App, Context, StepFailed
 from flowfabric.pydantic_ai import FlowFabricDurability, units
 
 app = App("costs")
@@ -193,4 +193,4 @@ async def test_a_compaction_outlasts_an_upgrade_of_the_library(ff, monkeypatch) 
     monkeypatch.setattr(units, "_digest", lambda _: "0" * 12)
     await run.signal("go")
     await run.result()
-    assert ends == ["compacts"] and not [line async for line in Client(ff.backend).run(run.id).log()]
+    assert ends == ["compacts"] and not await run.log()

@@ -12,7 +12,7 @@ from pydantic_ai import Agent, ModelRetry, Tool
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
-from flowfabric import App, Client, Context, current_context
+from flowfabric import App, Context, current_context
 from flowfabric.contract.suspension import WaitpointList
 from flowfabric.pydantic_ai import FlowFabricDurability
 
@@ -111,4 +111,4 @@ async def test_agents_end_alike(ff, seed, calls, on_hard_limit) -> None:
     assert await run.result() == expected
     assert all("ConnectionError" in each.failure.message for each in await run.attempts() if each.failure)
     assert not {name for name, times in paid.items() if times != 2}
-    assert not [line.text async for line in Client(ff.backend).run(run.id).log()]
+    assert not await run.log()

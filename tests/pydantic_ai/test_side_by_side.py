@@ -10,7 +10,7 @@ from pydantic_ai.capabilities import HandleDeferredToolCalls
 from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
-from flowfabric import App, Client, Context
+from flowfabric import App, Context
 from flowfabric.pydantic_ai import FlowFabricDurability
 
 app = App("copies")
@@ -58,7 +58,7 @@ async def test_each_run_gets_its_own_answers(ff, way, topics) -> None:
     run = await ff.submit(writes, way=way, topics=topics)
     assert await run.result() == {topic: f"on {topic}" for topic in topics}
     assert sorted(paid) == [*topics]
-    assert not [line async for line in Client(ff.backend).run(run.id).log()]
+    assert not await run.log()
 
 
 async def propose(messages, _) -> ModelResponse:
@@ -135,4 +135,4 @@ async def test_a_retry_does_not_get_the_answer_of_an_except_block(ff, way) -> No
     run = await ff.submit(apologises, way)
     assert await run.result() == ["on findings", "on the bill"]
     assert paid == ["an apology", "the bill", "findings"]
-    assert not [line async for line in Client(ff.backend).run(run.id).log()]
+    assert not await run.log()

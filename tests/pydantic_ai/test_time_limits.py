@@ -14,7 +14,7 @@ from pydantic_ai.exceptions import ModelRequestTimeout, RunTimedOut
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
-from flowfabric import App, Client, Context
+from flowfabric import App, Context
 from flowfabric.pydantic_ai import FlowFabricDurability
 from flowfabric.pydantic_ai.request_limits import RequestLimit
 
@@ -94,10 +94,6 @@ async def asks(ctx: Context, prompts: list[str]) -> list[str]:
     return found
 
 
-async def log_of(ff, run) -> list[str]:
-    return [line.text async for line in Client(ff.backend).run(run.id).log()]
-
-
 ENDS = {
     "quick": "quick",
     "busy": "busy",
@@ -123,7 +119,7 @@ async def test_an_agent_ends_alike_after_its_deadline(ff, prompts: list[str]) ->
     assert {
         name: times for name, times in begun.items() if times != 1 + ("busy" in name and "long" not in name)
     } == {}
-    assert await log_of(ff, run) == []
+    assert await run.log() == []
 
 
 @pytest.mark.parametrize(("seconds", "end"), [(30, "after a."), (90, "late")])
@@ -133,7 +129,7 @@ async def test_a_wait_for_approval_counts(ff, seconds: int, end: str) -> None:
     await run.approve(by="anna")
     assert (await run.result())[0].startswith(end)
     assert begun["a"] == (end != "late") and all(each == seen[0] for each in seen)
-    assert await log_of(ff, run) == []
+    assert await run.log() == []
 
 
 @app.task(retries=1, backoff="10m")
@@ -205,4 +201,4 @@ async def test_a_request_times_out_again_at_once(ff, monkeypatch, how, end, *, i
     run = await ff.submit(asks_hastily, how=how)
     await run.result()
     assert seen == [(end, True), (end, False)]
-    assert set(begun.values()) == {1} and await log_of(ff, run) == []
+    assert set(begun.values()) == {1} and await run.log() == []

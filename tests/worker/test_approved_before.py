@@ -34,5 +34,5 @@ async def test_the_log_says_so(ff, amounts, fails_at, verdict, warns) -> None:
     run = await ff.submit(refund, amounts=amounts, fails_at=fails_at)
     await getattr(run, verdict)(by="ada")
     await run.result()
-    lines = [line.text async for line in ff.client.run(run.id).log()]
+    lines = await run.log()
     assert any("was approved for something else" in line for line in lines) == warns

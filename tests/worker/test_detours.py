@@ -121,7 +121,7 @@ async def work(ctx: Context, trouble: str, name: str = "work", times: int = 1) -
 async def finish(ff, task, *args):
     run = await ff.submit(task, *args)
     await ff.advance(hours=1)
-    return await run.result(), [line.text async for line in Client(ff.backend).run(run.id).log()]
+    return await run.result(), await run.log()
 
 
 @app.task(retries=2)
@@ -333,7 +333,7 @@ async def test_a_detour_is_no_change_of_code_and_is_undone(ff, how, undone, seco
     await ff.advance(minutes=5)
     assert sent == [undone]
     assert {each.execution.public_state for each in await read_members(ff.backend, run.id)} == {"completed"}
-    assert not [line async for line in Client(ff.backend).run(run.id).log()]
+    assert not await run.log()
 
 
 @app.task(retries=1, backoff="1s")

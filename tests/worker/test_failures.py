@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import pytest
 
-from flowfabric import App, Client, Context, PermanentError, StepFailed, SyncContext
+from flowfabric import App, Context, PermanentError, StepFailed, SyncContext
 from flowfabric.contract.step import StepDone
 from flowfabric.testing import Lab
 from flowfabric.worker.journal import Journal
@@ -218,7 +218,7 @@ async def retries_by_hand(ctx: Context) -> None:
 async def test_a_loop_that_swallows_a_reused_name_is_warned_of(ff: Lab) -> None:
     run = await ff.submit(retries_by_hand)
     await run.result()
-    lines = [line.text async for line in Client(ff.backend).run(run.id).log(follow=False)]
+    lines = await run.log()
     assert ["'pay' is used twice" in line for line in lines] == [True]
 
 
@@ -242,5 +242,5 @@ async def cancels_by_a_failure(ctx: Context, after_s: int) -> None:
 async def test_a_long_wait_for_a_former_cancel_is_warned_of(ff: Lab, after_s: int, warnings: int) -> None:
     run = await ff.submit(cancels_by_a_failure, after_s)
     await run.result()
-    lines = [line.text async for line in Client(ff.backend).run(run.id).log(follow=False)]
+    lines = await run.log()
     assert sum(f"up to {after_s} s: it had cancelled 'slow'" in line for line in lines) == warnings

@@ -201,7 +201,7 @@ async def misreads(ctx: Context) -> None:
 async def test_a_step_that_waits_for_its_turn_does_not_begin_after_a_fatal_error(ff) -> None:
     run = await ff.submit(misreads)
     await run.result()
-    assert [line.text async for line in ff.client.run(run.id).log()] == ["paid in attempt 1"]
+    assert await run.log() == ["paid in attempt 1"]
 
 
 @app.task

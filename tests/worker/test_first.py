@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 
 from flowfabric import App, Context, StepFailed, SyncContext, TaskFailed
-from flowfabric.contract.attempt import AttemptReadLog
 from flowfabric.testing import Lab
 from flowfabric.worker import calls
 from flowfabric.worker.history import read_history
@@ -68,11 +67,6 @@ async def outcome(run: Any) -> Any:
     return found
 
 
-async def log_of(ff: Lab, run: Any) -> list[str]:
-    page = await ff.backend.attempt.read_log(AttemptReadLog(execution_id=run.id, attempt_index=0))
-    return [line.text for line in page.lines]
-
-
 async def reply(ctx: Context) -> Any:
     return await ctx.first("reply", answer=ctx.wait_for_signal("review", type=str), late="3d")
 
@@ -87,7 +81,7 @@ async def test_a_wait_or_a_time(ff: Lab, days: int, expected: list[Any]) -> None
         await run.signal("review", "yes")
     assert await outcome(run) == expected
     assert "first of reply" in [step.name for step in await run.steps()]
-    assert await log_of(ff, run) == []
+    assert await run.log() == []
 
 
 async def survive_a_group(ctx: Context) -> None:
@@ -374,7 +368,7 @@ async def test_a_winner_that_awaits_nothing_lets_the_others_catch_up(ff: Lab, or
 
     run = await start(ff, body)
     assert await outcome(run) == ["polls", "c"]
-    assert called == dict.fromkeys("abc", 1) and not await log_of(ff, run)
+    assert called == dict.fromkeys("abc", 1) and not await run.log()
 
 
 @app.task(formerly="afar")
@@ -397,11 +391,8 @@ async def test_check_accepts_a_call_that_has_lost_to_an_instant_branch(ff: Lab) 
     history = await read_history(ff.backend, run.id, ff.clock.now_ms())
     assert (await asyncio.to_thread(play, history, chooses)).message == "does 'pack'"
     await ff.advance(hours=3)
-    assert (await outcome(run), called, await log_of(ff, run)) == (
-        "pack",
-        {"renamed": 1, "wrap": 2, "pack": 1},
-        [],
-    )
+    assert (await outcome(run), called) == ("pack", {"renamed": 1, "wrap": 2, "pack": 1})
+    assert not [line async for line in run.log()]
 
 
 async def twice(ctx: Context) -> None:
@@ -462,7 +453,7 @@ async def test_a_choice_by_asyncio_that_cannot_be_repeated_is_in_the_log(ff: Lab
 
     run = await start(ff, body)
     await outcome(run)
-    assert "'a' came before 'b' at an earlier start, and after it now" in (await log_of(ff, run))[0]
+    assert "'a' came before 'b' at an earlier start, and after it now" in (await run.log())[0]
     assert called == {"a": 1, "b": 1}
 
 
@@ -481,7 +472,7 @@ async def test_a_branch_gets_its_former_time_outside_of_steps(ff: Lab) -> None:
 
     run = await start(ff, body)
     await outcome(run)
-    assert (chosen, await log_of(ff, run)) == (3 * [["a", "b"]], [])
+    assert (chosen, await run.log()) == (3 * [["a", "b"]], [])
 
 
 async def test_a_branch_that_goes_on_beside_an_unread_failure_does_not_answer_it(ff: Lab) -> None:

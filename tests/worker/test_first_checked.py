@@ -14,7 +14,7 @@ from flowfabric.testing import Lab
 from flowfabric.worker.history import read_history
 from flowfabric.worker.history_check import play
 from tests.worker import test_first
-from tests.worker.test_first import bodies, called, chooses, log_of, outcome, reply, start, work
+from tests.worker.test_first import bodies, called, chooses, outcome, reply, start, work
 
 flowfabric_app = test_first.flowfabric_app
 
@@ -58,4 +58,4 @@ async def test_check_takes_a_choice_without_work_for_no_former_step(ff: Lab) -> 
     history = await read_history(ff.backend, run.id, ff.clock.now_ms())
     assert (await asyncio.to_thread(play, history, chooses)).message == "does 'pay'"
     await ff.backend.lane.set_state(LaneSetState(lane="default", state=LaneState.ACTIVE))
-    assert (await outcome(run), await log_of(ff, run)) == ("pay", [])
+    assert (await outcome(run), await run.log()) == ("pay", [])

@@ -13,7 +13,6 @@ import pytest
 
 from flowfabric import App, Context, SyncContext, TaskFailed
 from flowfabric.client.run import Run
-from flowfabric.contract.attempt import AttemptReadLog
 from flowfabric.contract.errors import Misuse
 from flowfabric.testing.lab import Lab
 from flowfabric.worker.loading import load_app
@@ -302,23 +301,18 @@ async def leaving(ctx: Context) -> str:
     return "done"
 
 
-def log_of(ff: Lab, run: Any) -> list[str]:
-    command = AttemptReadLog(execution_id=run.id, attempt_index=0)
-    return [line.text for line in ff._read(ff.backend.attempt.read_log(command)).lines]
-
-
 def test_steps_side_by_side_are_no_mistake(ff: Lab) -> None:
     """A call may be awaited later, by a task, a group or another thread, or be closed."""
     run = ff.submit(beside)
     assert run.result() == 7
-    assert log_of(ff, run) == []
+    assert run.log() == []
 
 
 def test_reports_that_nobody_awaits_are_a_warning(ff: Lab) -> None:
     """They change nothing for the run, which ends as before."""
     run = ff.submit(reporting)
     assert run.result() == "done"
-    assert [line.partition(": ")[2][:34] for line in log_of(ff, run)] == [
+    assert [line.partition(": ")[2][:34] for line in run.log()] == [
         "ctx.progress() was never awaited, ",
         "ctx.stream() was never awaited, so",
     ]
@@ -341,12 +335,12 @@ def test_a_rejection_in_an_if_is_a_warning(ff: Lab, task: Any, decision: str, wa
     run = ff.submit(task)
     getattr(run, decision)()
     assert run.result() is True
-    assert ["test `verdict.approved`" in line for line in log_of(ff, run)] == [True] * warnings
+    assert ["test `verdict.approved`" in line for line in run.log()] == [True] * warnings
 
 
 def test_a_step_left_behind_is_a_warning(ff: Lab) -> None:
     """A task that returns beside its own step says which one."""
     run = ff.submit(leaving)
     assert run.result() == "done"
-    (line,) = log_of(ff, run)
+    (line,) = run.log()
     assert 'ctx.step("slow") had not ended when the task returned' in line

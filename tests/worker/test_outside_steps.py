@@ -13,7 +13,6 @@ import anyio
 import pytest
 
 from flowfabric import App, Context
-from flowfabric.contract.attempt import AttemptReadLog
 from flowfabric.testing import Lab
 
 app = App("outside")
@@ -39,8 +38,7 @@ async def log_of(ff: Lab, body: Callable[[Context], Awaitable[Any]]) -> list[str
     bodies.append(body)
     run = await ff.submit(runs_body)
     assert await run.state == "suspended"
-    page = await ff.backend.attempt.read_log(AttemptReadLog(execution_id=run.id, attempt_index=0))
-    return [line.text for line in page.lines]
+    return await run.log()
 
 
 def last_line_of(function: Any) -> int:

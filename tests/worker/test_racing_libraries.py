@@ -10,7 +10,7 @@ from langgraph.graph import START, StateGraph
 from pydantic_ai import Agent
 from pydantic_ai.models.test import TestModel as Model
 
-from flowfabric import App, Client, Context
+from flowfabric import App, Context
 from flowfabric.langgraph import once
 from flowfabric.pydantic_ai import FlowFabricDurability
 
@@ -94,7 +94,7 @@ async def test_a_slow_library_frees_the_worker_with_a_warning(ff, library) -> No
     run = await ff.submit(races, library, 100)
     await ff.advance(seconds=11)
     assert await run.state == "suspended"
-    (line,) = [line.text async for line in Client(ff.backend).run(run.id).log(follow=False)]
+    (line,) = await run.log()
     assert "stands still" in line
 
 

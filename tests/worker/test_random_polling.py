@@ -131,5 +131,5 @@ async def test_each_call_has_one_run(ff, monkeypatch, seed: int, how: str, takes
     await ff.advance(hours=1)
     assert await run.result() == [[f"{name}0", f"{name}1"] for name in "abc"]
     assert set(ran.values()) <= {1}
-    log = [each.text async for each in ff.client.run(run.id).log(follow=False)]
+    log = await run.log()
     assert not [each for each in log if "does not count while the run waits" not in each]

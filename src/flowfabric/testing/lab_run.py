@@ -96,5 +96,13 @@ class LabRun:
         __tracebackhide__ = True
         return self._read(self._read_stream())
 
+    def log(self) -> Any:
+        """Return the lines that the run and its called tasks have logged so far, with the engine's warnings."""
+        __tracebackhide__ = True
+        return self._read(self._read_log())
+
+    async def _read_log(self) -> list[str]:
+        return [line.text async for line in self._run.log(follow=False)]
+
     async def _read_stream(self) -> list[Any]:
         return [frame.value async for frame in self._run.stream(follow=False)]
