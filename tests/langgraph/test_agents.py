@@ -156,6 +156,22 @@ async def test_people_decide_about_tools(ff: Any) -> None:
     assert (paid, await run.log()) == ({"model": 3, "Rome": 1, "Oslo": 1}, [])
 
 
+@app.task
+async def remembers(ctx: Context) -> None:
+    await lasting.ainvoke(QUESTION, {"configurable": {"thread_id": ctx.execution_id}})
+    await ctx.sleep("start again", 1)
+
+
+lasting = once_per_node(create_agent(Model(role="echo"), checkpointer=InMemorySaver()))
+
+
+def test_a_lasting_checkpointer_is_named_as_the_cause(ff: Any) -> None:
+    run = ff.submit(remembers)
+    run.result()
+    (warning,) = run.log()
+    assert "begin each start at one checkpoint" in warning and "formerly" not in warning
+
+
 async def review(_: Any) -> None:
     await flowfabric.current_context().sleep("review", 1)
 

@@ -1,6 +1,6 @@
 """Nodes that call `interrupt` run as often as without FlowFabric, and each question gets its own answer.
 
-`FLOWFABRIC_GRAPH_SEEDS` sets the number of random graphs.
+`FLOWFABRIC_GRAPH_SEEDS` sets the number of random graphs. In 1% of them LangGraph itself mixes up answers without ids.
 """
 
 from __future__ import annotations
@@ -31,12 +31,13 @@ AGAIN = RetryPolicy(initial_interval=0.001, jitter=False, retry_on=ConnectionErr
 app = App("interrupts")
 begun: Counter[str] = Counter()
 failed: set[str] = set()
+caught: set[str] = set()
 saver = InMemorySaver()
 
 
 @pytest.fixture
 def flowfabric_app() -> App:
-    for each in (begun, failed, agents.paid):
+    for each in (begun, failed, caught, agents.paid):
         each.clear()
     saver.delete_thread("1")
     return app
@@ -69,6 +70,7 @@ def node_of(name: str, kind: str, questions: int, is_plain: bool) -> Any:
         return work(state)
 
     def catch(state: Any) -> State:
+        caught.add(name)
         with suppress(ConnectionError):
             once(work)(state)
         return {"found": [ask(f"{name}, last")]}
@@ -133,10 +135,12 @@ def in_threads(ctx: SyncContext, seed: int) -> list[str]:
 async def test_a_graph_ends_alike(ff, seed, monkeypatch) -> None:
     for name in ("PATIENCE_ALONE_S", "PATIENCE_MAX_S"):  # threads take real time, also on a busy machine
         monkeypatch.setattr(by_input, name, 60)
-    expected = await talk(seed), begun.copy()
+    expected, needed = await talk(seed), begun.copy()
     begun.clear()
     run = await ff.submit(on_loop if seed % 3 else in_threads, seed=seed)
-    assert (await run.result(), begun) == expected
+    assert await run.result() == expected
+    # A caught failure may be forgotten with the failure that ends an attempt.
+    assert not needed - begun and all(failed and name.split(",")[0] in caught for name in begun - needed)
     assert not [line for line in await run.log() if "came before" not in line]  # threads have no order
 
 

@@ -30,7 +30,7 @@ from flowfabric.worker.step_records import StepFailed
 NodeT = TypeVar("NodeT", bound=Callable[..., Any] | Runnable[Any, Any])
 GraphT = TypeVar("GraphT", bound=CompiledStateGraph[Any, Any, Any, Any])
 APPROVALS: Final = "HumanInTheLoopMiddleware."
-"""Begins the name of LangChain's node that calls `interrupt`."""
+"""Begins the name of LangChain's node for approvals. It costs nothing, and stored runs have no step for it."""
 CONTROL_FLOW.append(GraphBubbleUp)
 
 
@@ -60,7 +60,7 @@ def once(node: NodeT) -> NodeT:
 def once_per_node(graph: GraphT, *, besides: str | Collection[str] = ()) -> GraphT:
     """Return a copy of a compiled graph with `once` around each node, as for an agent of LangChain's `create_agent`.
 
-    `besides` names the nodes that wait or call `interrupt`, also in subgraphs. LangChain's own for approvals is known.
+    `besides` names the nodes that cannot be steps, such as the ones that wait, also in subgraphs.
     """
     if not isinstance(cast("object", graph), CompiledStateGraph):
         raise Misuse(

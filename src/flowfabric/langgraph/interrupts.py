@@ -11,7 +11,7 @@ import traceback
 from collections.abc import Callable, Generator
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 from langgraph.errors import GraphInterrupt
@@ -100,7 +100,7 @@ def raise_if_question(result: Any) -> Any:
     """Return a node's result, or interrupt with its question. That gets an id of this start."""
     if not isinstance(result, Interrupt):
         return result
-    interrupt(result.value, response_schema=result.response_schema)
+    interrupt(result.value, response_schema=cast("Interrupt[Any]", result).response_schema)
     raise PermanentError(
         f"{node_here()} would get the answer to an earlier question, as the checkpointer has kept the work of an "
         "earlier start: answer an interrupt in the run that got it",

@@ -86,6 +86,11 @@ def _warn_of_new(steps: Steps, kept: StoredJournal, begun: Sequence[str], *, are
     what, cure = "asked" if are_waits else "done", "keep its name"
     if name in steps.calls.by_key.values():
         cure += ', give its task formerly=, or use on_changed_steps="ask"'
+    elif name in steps.departures.nodes:
+        cure += (
+            ' and its place in the graph, or use on_changed_steps="ask". If the code is unchanged, a checkpointer has '
+            "kept the work of an earlier start: begin each start at one checkpoint, which a step returns"
+        )
     elif not (are_waits or name.startswith("first of ")):
         cure = f'write ctx.step("{name}", ..., formerly="{former}"), or use on_changed_steps="ask"'
     if new[1:]:

@@ -11,6 +11,8 @@ class Departures(msgspec.Struct):
     new: list[str] = []
     """Steps and calls that are new although the handler has not requested all stored ones."""
     new_waits: list[str] = []
+    nodes: set[str] = set()
+    """The steps that are nodes of a graph. Their names count the rounds of its thread, and take no `formerly`."""
     reordered: dict[str, str] = {}
     """Stored events that the handler requested too late, each with the one that it got instead."""
     uncut: dict[str, bool] = {}

@@ -104,6 +104,7 @@ class NamesByInput:
         self.under_way[name] = place, digest
         if work:
             self._last_tries[place, work, digest] = name
+            self._steps.departures.nodes.add(name)
         self._taken.set()
         return name
 
