@@ -137,6 +137,11 @@ async def no_items(ctx: Context) -> None:
 
 
 @app.task(retries=3)
+async def race_as_map(ctx: Context) -> None:
+    await ctx.race(convert, [1, 2])
+
+
+@app.task(retries=3)
 async def wait_in_step(ctx: Context) -> None:
     await ctx.step("pay", lambda: ctx.sleep("a day", "1d"))
 
@@ -188,6 +193,7 @@ MISTAKES: dict[Any, str] = {
     unknown_option: "keyword argument 'retry': it is called as ctx.using(*, retries=0, backoff=None, timeout=None)",
     task_called_already: "convert was called already: give the task and then its arguments, as in (convert, 500)",
     no_items: "a task is mapped over items, such as those of a list, not over 5",
+    race_as_map: "a race takes a list of tasks and then their arguments",
     same_name_in_loop: "the name 'pay' is used twice in one run: put what makes it different into it",
     wait_in_step: "step 'pay' cannot wait for 'a day': wait in the task itself",
     wait_swallowed: "let it pass, for example by catching Exception instead of BaseException",

@@ -68,8 +68,10 @@ async def play(ctx: Context, plan: list, name: str) -> Any:
             await ctx.step(name, fail_once, name)
         case "call" | "submit":
             await getattr(ctx, way)(node.using(name=name), parts[0])
-        case "map" | "race":
-            return await getattr(ctx, way)(node.using(name=name), parts)
+        case "map":
+            return await ctx.map(node.using(name=name), parts)
+        case "race":
+            return await ctx.race([node.using(name=name), node], parts[0])
         case "series":
             return [await each for each in inner]
         case "gather":

@@ -15,7 +15,7 @@ from flowfabric.worker.changed_steps import (
     left_of,
 )
 from flowfabric.worker.journal import StoredJournal
-from flowfabric.worker.replay.timers import Timer, timers_in
+from flowfabric.worker.replay.timers import Timer, TimerId, timers_in
 from flowfabric.worker.step_records import (
     name_given_up,
     tried_name,
@@ -115,14 +115,24 @@ def _warn_of_lost_race(steps: Steps, kept: StoredJournal) -> None:
         )
 
 
+def _stored_timers(kept: StoredJournal) -> set[TimerId]:
+    return {timer_id for entry in kept.timers for timer_id in timers_in(entry)}
+
+
+def find_replayed_timers(steps: Steps, kept: StoredJournal) -> list[Timer]:
+    """Return the timers that have fired in this start because an earlier one has stored that."""
+    stored = _stored_timers(kept)
+    timers = (each for each, _ in steps.sequencer.causes if isinstance(each, Timer))
+    return [timer for timer in timers if timer.has_fired and timer.id in stored]
+
+
 def describe_moved_limit(steps: Steps) -> str:
     """Describe a stored expiry that has gone to a new step or wait, or to none; empty if there is no such expiry."""
     kept, uncut = steps.journal.kept, steps.departures.uncut
     if kept is None or kept.repeated or kept.undone or not uncut:
         return ""
-    stored = {timer_id for entry in kept.timers for timer_id in timers_in(entry)}
-    timers = (each for each, _ in steps.sequencer.causes if isinstance(each, Timer))
-    fired = [timer for timer in timers if timer.has_fired and timer.id in stored]
+    stored = _stored_timers(kept)
+    fired = find_replayed_timers(steps, kept)
     cure = "Time limits are numbered by function: set a new one in a function of its own, or use ctx.first"
     for name in steps.sequencer.outrun if not all(timer.site.is_sleep for timer in fired) else ():
         if not is_stored(steps, kept, name) and name_given_up(name, 1) not in kept.steps:

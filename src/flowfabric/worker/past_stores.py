@@ -37,6 +37,8 @@ class PastStores:
             self._ends.update((each.info.execution.execution_id, each.end) for each in call.members)
         self.submitted: list[str] = []
         """The names of tasks that it starts now, and does not wait for."""
+        self.lacking: str = ""
+        """The refusal of a read that the history cannot answer, such as that of the winner of a race."""
         self.step: SimpleNamespace = SimpleNamespace(list=self._list_steps, store=self._store_steps)
         self.signal: SimpleNamespace = SimpleNamespace(list=self._list_signals)
         self.suspension: SimpleNamespace = SimpleNamespace(create_waitpoint=self._create_waitpoint)
@@ -46,7 +48,8 @@ class PastStores:
         )
 
     def __getattr__(self, concept: str) -> Any:
-        raise Misuse(f"a task has no use for {concept} while its history is played")
+        self.lacking = f"it reads more from the store than its history has: {concept}"
+        raise Misuse(self.lacking)
 
     async def _list_steps(self, _: object) -> Journal:
         return self._history.journal
