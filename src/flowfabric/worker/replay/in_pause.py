@@ -1,7 +1,7 @@
 """Timers and cancels while a pause waits for the steps that run.
 
-The pause holds branches up, so their time limits stand still, and sleeps are not stored. A limit above a running step
-holds. A step that the handler cuts off is given up as at any other time, with the timers that have just expired.
+The pause holds branches up, so their time limits stand still. A limit above a running step holds, and sleeps end.
+These timers are stored only if the handler cuts a step off: each may have led to that. The step is given up as usual.
 After a failure, timers fire without an entry, unless a registration of `ctx.undo` follows them.
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from flowfabric.worker.branches import ROUNDS_BEFORE_PAUSE, with_creators
+from flowfabric.worker.branches import with_creators
 from flowfabric.worker.replay.timers import Timer
 
 if TYPE_CHECKING:
@@ -23,8 +23,7 @@ class InPause:
     def __init__(self, steps: Steps) -> None:
         self._steps: Final = steps
         self._expired: Final[list[Timer]] = []
-        """Timers that may still cut a step off."""
-        self._rounds: int = 0
+        """The unstored timers of the pause."""
         self._after_failure: Final[list[Timer]] = []
 
     def fire(self, timer: Timer, *, is_stored: bool) -> None:
@@ -35,9 +34,6 @@ class InPause:
             if is_limit and timer.task not in with_creators(steps.run.branches, steps.tasks.values()):
                 return
             self._expired.append(timer)
-            is_counting, self._rounds = bool(self._rounds), ROUNDS_BEFORE_PAUSE
-            if not is_counting:
-                self._count_down()
         elif timer.is_set and not is_stored and steps.finished is not None and steps.run.pause is None:
             self._after_failure.append(timer)
         timer.fire()
@@ -54,13 +50,6 @@ class InPause:
         if self._steps.run.why_cancelled is None:
             self._steps.sequencer.expired += self._after_failure
         self._after_failure.clear()
-
-    def _count_down(self) -> None:
-        self._rounds -= 1
-        if self._rounds:
-            self._steps.run.loop.call_soon(self._count_down)
-        elif not any(task.cancelling() for task in self._steps.tasks.values()):  # else one cleans up
-            self._expired.clear()
 
     def gives_up(self, name: str, error: BaseException) -> bool:
         """Say whether an error has cut off a step that had begun. Its timers are stored with the next entry then."""
