@@ -34,6 +34,7 @@ from tests.simulator import (
     faults,
     lateness,
     leak_checks,
+    lease_checks,
     limit_checks,
     overruns,
     planting,
@@ -281,6 +282,7 @@ class Simulation:
         for module in (
             run_checks,
             attempt_checks,
+            lease_checks,
             task_checks,
             wait_checks,
             warning_checks,

@@ -16,12 +16,10 @@ from flowfabric.contract.relations import UNDOES_TAG, called_by
 from flowfabric.contract.transient import TRANSIENT
 from flowfabric.contract.versions import version_of
 from flowfabric.payloads.settings import KEYS
-from flowfabric.worker.attempts import STOPPED
 from flowfabric.worker.leases import DRAINING, loss_reason
 from flowfabric.worker.step_records import name_given_up
 from tests.simulator import sagas, scripted
 from tests.simulator.clients import BY_OPERATOR
-from tests.simulator.cluster import LEASE_TTL_S
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS, was_delayed
 from tests.simulator.loop import now
@@ -36,8 +34,6 @@ UNPINNING_FAULTS = (
     *CLOCK_FAULTS,
 )
 """A live worker may seem dead, or a server may stop or fail between a lease and taking it back."""
-SILENCING_FAULTS = ("failover", "wrong_server_clock")
-"""Any worker may lose its leases."""
 NETWORK_FAULTS = ("lossy_network", "slow_network", "cut_worker", "freeze_worker", "payloads_away")
 STEP_ERRORS = {
     "PermanentError",
@@ -63,92 +59,6 @@ CATEGORIES = {
     "",
 }
 OF_SCRIPTS = {"suspension_timeout", "max_reclaims_exceeded"}
-
-
-def check_leases_last(outcome: Outcome, history: History) -> None:
-    """No lease runs out while its worker lives and is heard: none is granted and then forgotten, or dropped."""
-    # A worker on the store itself runs timers while no server hears the others.
-    is_unheard = history.had("kill_server", "freeze_server") and any(
-        call.by.startswith("worker") for call in history.called("lease.expire")
-    )
-    # All renewals may go to the frozen one of two servers, by chance.
-    is_unheard |= outcome.servers > 1 and any(
-        fault.name == "freeze_server" and fault.ended - fault.began > LEASE_TTL_S / 2
-        for fault in history.faults
-    )
-    revoked = {each.execution_id for each in history.requested("lease.revoke")}
-    found_overdue = [
-        call
-        for call in history.called("lease.revoke")
-        if getattr(call.reply, "reason", "") == "already_expired"
-    ]
-    started = {(note.run, note.epoch) for note in history.notes["start"] if not note.is_past}
-    overtaken = _find_overtaken_claims(history)
-    # A member of a cancelled workflow may keep its lease, and is refused a new call.
-    refused = {call.command.execution_id for call in history.called("flow.call") if _is_answer(call.reply)}
-    # A plain function may end just after its worker's drain has.
-    refused |= {
-        line.rpartition("execution_id=")[2].strip("'")
-        for line in history.warnings
-        if "attempt_abandoned" in line
-    }
-    # An outage may last for the whole drain of a worker.
-    had_outage = history.had("kill_server", "store_away", "full_disk")
-    gone = {str(note.by) for note in history.notes["start"] if note.by.died_at and had_outage}
-    gone -= {call.by for call in history.called("worker.mark_dead") if call.is_ok}
-    for run_id, run in outcome.runs.items() if not (is_unheard or history.had(*SILENCING_FAULTS)) else ():
-        for event in run.lease_events if run.info.kind != scripted.KIND else ():
-            worker = (event.worker_instance or "").partition(":")[0]
-            # The answer to a claim may be stuck in a frozen server, and a revoke may find a lease overdue afterwards.
-            is_stuck = history.had("freeze_server") and (
-                run_id in revoked or (run_id, event.lease_epoch) not in started
-            )
-            is_excused = is_stuck or event.lease_id in overtaken or worker in gone | history.silenced
-            is_excused |= run_id in revoked and history.had("clock_jump")  # a revoke gives no time to renew
-            at = outcome.seconds(event.at_ms) if outcome.is_clock_steady else 0
-            is_excused |= had_outage and any(
-                call.command.execution_id == run_id
-                and (not at or call.began - 0.01 <= at <= call.ended + 0.01)
-                for call in found_overdue
-            )
-            is_excused |= history.had("lossy_network", since=at - LEASE_TTL_S - 2)
-            # Reads do not show a full disk, and the holder may still back off when it is cleared.
-            is_excused |= any(
-                each.name == "full_disk" and 0 <= at - each.ended <= 3 for each in history.faults
-            )
-            if (
-                run_id,
-                event.lease_epoch,
-            ) not in started:  # an outage may have kept its claim from being repeated
-                due_at = LEASE_TTL_S + min(
-                    outcome.seconds(each.at_ms)
-                    for each in run.lease_events
-                    if each.lease_id == event.lease_id
-                )
-                is_excused |= history.had(
-                    "kill_server", "store_away", "full_disk", since=due_at, until=due_at
-                )
-                # A full disk refuses both a stalled admission and the return of its lease.
-                granted_at = due_at - LEASE_TTL_S
-                is_excused |= history.had(
-                    "slow_store", since=granted_at, until=granted_at + 1
-                ) and history.had("full_disk", since=granted_at, until=granted_at + 3)
-            is_excused |= run_id in refused and history.had("hiccups")  # its release is sent once
-            if event.reason == "lease_expired" and not is_excused:
-                history.violate("a lease runs out without a cause", event, run_id)
-            elif event.reason == STOPPED and event.name.value == "released" and run_id not in refused:
-                history.violate("a worker drops a run without a cause", event, run_id)
-
-
-def _find_overtaken_claims(history: History) -> set[str]:
-    """Return the leases that a cancelled claim got after its worker had looked for them. They just run out."""
-    recovered, leases = set(), set()
-    for call in (each for each in history.called("lease.claim") if each.is_ok):
-        if call.command.kinds != (NO_KIND,):
-            leases |= {lease.lease_id for lease in call.reply.leases if call.command.claim_id in recovered}
-        elif not call.reply.leases:
-            recovered.add(call.command.claim_id)
-    return leases
 
 
 def check_paid_work(outcome: Outcome, history: History) -> None:
@@ -494,14 +404,14 @@ def _has_other_numbers(outcome: Outcome, history: History, run: str) -> bool:
     )
 
 
-def _is_answer(error: object) -> bool:
+def is_answer(error: object) -> bool:
     return isinstance(error, Refused) and not isinstance(error, TRANSIENT)
 
 
 def _is_dropped(history: History, note: Any) -> bool:
     """Whether a worker knew by then that the lease was lost. It gives up repeating a call at that point."""
     is_refused = any(
-        _is_answer(call.reply) and call.ended <= note.t
+        is_answer(call.reply) and call.ended <= note.t
         for call in history.called("lease.renew")
         if (call.command.execution_id, call.command.fence.lease_epoch) == (note.run, note.epoch)
     )
