@@ -275,12 +275,12 @@ class Cluster(Generic[Server]):
         eventually(lambda: self._know_each_other([joining, *self.nodes]), f"all nodes know {joining.name}")
 
     def _have_met(self) -> bool:
-        """Introduce the nodes to the first one, again if need be: a handshake is dropped after the node timeout."""
-        first, *others = self.nodes
-        known = first.call("CLUSTER", "NODES").decode()
-        for node in others:
-            if f":{node.port}@" not in known:
-                first.call("CLUSTER", "MEET", HOST, node.port, node.bus_port)
+        """Introduce the nodes to each other, again if need be: either side may drop its handshake after a timeout."""
+        for node in self.nodes:
+            known = node.call("CLUSTER", "NODES").decode()
+            for other in self.nodes:
+                if f":{other.port}@" not in known:
+                    node.call("CLUSTER", "MEET", HOST, other.port, other.bus_port)
         return self._know_each_other(self.nodes)
 
     def _know_each_other(self, nodes: Sequence[Server]) -> bool:
