@@ -88,9 +88,10 @@ def check_repeated_steps(outcome: Outcome, history: History) -> None:
     interrupted |= {note.run for note in history.notes["cuts"]}
     releases = [*history.called("lease.release")][::-1]
     released = {(each.command.execution_id, each.command.fence.lease_epoch): each.began for each in releases}
-    for end in history.notes["end"]:  # a step may end between the deadline of a drain and the release
+    # A step may end between the deadline of a drain and the release, which may follow a renewal.
+    for end in history.notes["end"]:
         gap_s = (
-            0.2 if any(each.by == end.by and each.t <= end.t for each in history.notes["hurried"]) else 0.01
+            0.2 if any(each.by == end.by and each.t <= end.t for each in history.notes["hurried"]) else 0.03
         )
         if end.is_stopped and 0 < released.get((end.run, end.epoch), 0) - end.t < gap_s:
             released[end.run, end.epoch] = end.t
