@@ -202,7 +202,7 @@ class Cluster(Generic[Server]):
             share = -(-SLOTS // self._primaries)
             for place, node in enumerate(self.nodes[: self._primaries]):
                 node.call("CLUSTER", "ADDSLOTSRANGE", place * share, min((place + 1) * share, SLOTS) - 1)
-            eventually(self._have_met, "all nodes know each other")
+            eventually(lambda: self._have_met(self.nodes), "all nodes know each other")
             for place, node in enumerate(self.nodes[self._primaries :]):
                 node.call("CLUSTER", "REPLICATE", self.identity(self.nodes[place % self._primaries]))
             self.wait_whole()
@@ -271,17 +271,16 @@ class Cluster(Generic[Server]):
 
     def meet(self, joining: Server) -> None:
         """Have a running primary join the cluster, without slots, and wait until every node can be told to use it."""
-        joining.call("CLUSTER", "MEET", HOST, self.nodes[0].port, self.nodes[0].bus_port)
-        eventually(lambda: self._know_each_other([joining, *self.nodes]), f"all nodes know {joining.name}")
+        eventually(lambda: self._have_met([joining, *self.nodes]), f"all nodes know {joining.name}")
 
-    def _have_met(self) -> bool:
+    def _have_met(self, nodes: Sequence[Server]) -> bool:
         """Introduce the nodes to each other, again if need be: either side may drop its handshake after a timeout."""
-        for node in self.nodes:
+        for node in nodes:
             known = node.call("CLUSTER", "NODES").decode()
-            for other in self.nodes:
+            for other in nodes:
                 if f":{other.port}@" not in known:
                     node.call("CLUSTER", "MEET", HOST, other.port, other.bus_port)
-        return self._know_each_other(self.nodes)
+        return self._know_each_other(nodes)
 
     def _know_each_other(self, nodes: Sequence[Server]) -> bool:
         """Say whether each node has heard of every other what its role is: before that, it refuses to deal with it."""
