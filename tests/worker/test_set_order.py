@@ -134,6 +134,39 @@ async def test_the_results_of_a_map_over_a_set_belong_to_its_members(ff, caplog)
     assert not caplog.messages
 
 
+class Turning(frozenset):
+    """The same for tasks."""
+
+    def __iter__(self):
+        return iter(sorted(super().__iter__(), key=lambda task: task.name, reverse=Shifting.starts % 2))
+
+
+ran = []
+
+
+@app.task
+async def near() -> None:
+    ran.append("near")
+
+
+@app.task
+async def far() -> None:
+    ran.append("far")
+
+
+@app.task
+async def raced(ctx: Context) -> None:
+    Shifting.starts += 1
+    await ctx.race(Turning({near, far}))
+
+
+async def test_a_race_over_a_set_runs_once(ff, caplog) -> None:
+    await (await ff.submit(raced)).result()
+    assert len(ran) == len(set(ran)) > 0
+    assert Shifting.starts == 2
+    assert not caplog.messages
+
+
 @pytest.mark.parametrize(
     ("items", "warns"), [(NAMES, True), (sorted(NAMES), False), ({8, 1}, False), ({"a"}, False)]
 )
