@@ -134,6 +134,12 @@ class History(logging.Handler):
             fault.name in names and fault.ended >= since and fault.began <= until for fault in self.faults
         )
 
+    def had_throughout(self, *names: str, since: float, until: float) -> bool:
+        """Whether a single one of these faults was in effect for the whole time."""
+        return any(
+            fault.name in names and fault.began <= since and fault.ended >= until for fault in self.faults
+        )
+
     def longest_stall_s(self, since: float, until: float) -> float:
         """Return by how much the time of a decision may be before its commit, from `since` to `until`."""
         return max((end - began for began, end in self.stalls if end >= since and began <= until), default=0)
