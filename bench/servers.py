@@ -19,6 +19,7 @@ from contextlib import contextmanager
 from ctypes.util import find_library
 from dataclasses import dataclass, replace
 from functools import cache, partial
+from itertools import permutations
 from pathlib import Path
 from typing import Any, Final
 
@@ -271,7 +272,9 @@ class Cluster:
         for number, node in enumerate(self.nodes):
             node.call("CLUSTER", "SET-CONFIG-EPOCH", number + 1)
             node.call("CLUSTER", "ADDSLOTSRANGE", first_slot(number), first_slot(number + 1) - 1)
-            self.nodes[0].call("CLUSTER", "MEET", HOST, node.port)
+        # Both ways: under load, either side may drop its handshake.
+        for node, other in permutations(self.nodes, 2):
+            node.call("CLUSTER", "MEET", HOST, other.port)
         deadline = time.monotonic() + FORM_S
         while not all(self._is_whole(node) for node in self.nodes):
             if time.monotonic() > deadline:
