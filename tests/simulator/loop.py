@@ -302,7 +302,7 @@ class Loop(VirtualLoop):
 def _is_of_turn(handle: Any) -> bool:
     """Whether a worker counts the rounds before a turn. If that never ends, the worker spins, and not the scope."""
     # By name: the product may be imported only after `take_over`.
-    return getattr(handle.callback, "__qualname__", "") == "Sequencer._count_down"
+    return getattr(handle.callback, "__qualname__", "") == "Rounds._count_down"
 
 
 def _is_of_scope(handle: Any) -> bool:

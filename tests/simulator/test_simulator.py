@@ -14,7 +14,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from flowfabric.worker.replay.sequencer import Sequencer
+from flowfabric.worker.replay.rounds import Rounds
 from tests.simulator import bursts, loop
 from tests.simulator.planting import FAULTS, problem_of
 from tests.simulator.shrinking import shrink
@@ -85,7 +85,7 @@ def test_each_planted_fault_fits_the_source() -> None:
 
 def test_the_loop_knows_the_countdown_of_a_turn() -> None:
     """It goes by the name. After a renaming it would miss a worker that spins beside a scope of AnyIO."""
-    assert loop._is_of_turn(SimpleNamespace(callback=Sequencer._count_down))
+    assert loop._is_of_turn(SimpleNamespace(callback=Rounds._count_down))
 
 
 def test_shrinking_ends_where_nothing_more_can_go() -> None:

@@ -17,8 +17,8 @@ The rule:
 5. **A failure that ends the attempt is forgotten**, with the timeouts and cancels that followed it. The next attempt
    tries again.
 
-`sequencer` carries out 1 to 4, with `turns` and `writes`, and `failures` 5. `timers` and `interception` make events of
-timers, with `cancel_scopes` for AnyIO and `library_limits` for agents. `clock_watches` is for code that
+`sequencer` carries out 1 to 4, with `turns`, `rounds` and `writes`, and `failures` 5. `timers` and `interception` make
+events of timers, with `cancel_scopes` for AnyIO and `library_limits` for agents. `clock_watches` is for code that
 reads a clock after a timer.
 `large_results` reads a result before its turn. `unseen` has the results that a start requests again, and `late_results`
 stores that of a cancelled thread.

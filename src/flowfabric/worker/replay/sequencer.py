@@ -22,6 +22,7 @@ from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.leases import DRAINING
 from flowfabric.worker.replay.clock_watches import ClockWatches
 from flowfabric.worker.replay.in_pause import InPause
+from flowfabric.worker.replay.rounds import Rounds
 from flowfabric.worker.replay.timers import Site, Timer, TimerId, Timers, entry_of, marked_in, timers_in
 from flowfabric.worker.replay.turns import (
     NEW,
@@ -42,9 +43,6 @@ from flowfabric.worker.step_records import is_budget_question, is_given_up
 if TYPE_CHECKING:
     from flowfabric.worker.steps import Steps
 
-ROUNDS: Final = 40
-"""Rounds of the event loop in which an event reaches every task of the handler that awaits it."""
-THREAD_ROUNDS: Final = 6
 ENDING_ROUNDS: Final = 2
 """Rounds in which a branch that only awaits its step ends, as under `gather`."""
 THREADS_ACT_WITHIN_S: Final = 0.02
@@ -86,7 +84,8 @@ class Sequencer:
         self._unstored: deque[Write] = deque()
         self._batch: list[Write] = []
         self._notes: deque[Write] = deque()
-        """Unstored entries that are no events."""
+        """Unstored entries that need no turn."""
+        self._inner_failures: deque[asyncio.Future[None]] = deque()
         self._busy: int = 0
         """Instant calls that wait for the store."""
         self._calls: list[asyncio.Future[None]] = []
@@ -102,8 +101,7 @@ class Sequencer:
         """Timers that have fired and are not stored."""
         self.pump: asyncio.Task[None] | None = None
         self._woken: asyncio.Future[None] | None = None
-        self._countdown: asyncio.Future[None] | None = None
-        self._rounds: int = 0
+        self._rounds: Final = Rounds(steps)
         self._is_closed: bool = False
         self.passed_by: list[str] = []
         """Stored events that the handler had not requested when it requested something new, or undone."""
@@ -228,12 +226,18 @@ class Sequencer:
     def store(self, step: StepDone | None, *, is_event: bool = True) -> asyncio.Future[None]:
         """Store a step, and complete in its turn. None stores only the timers and steps before it.
 
-        An entry that is no event has no turn, so an instant call may wait for it.
+        An entry that is no event has no turn and goes ahead of the others, so an instant call may wait for it.
         """
         stored: asyncio.Future[None] = self._run.loop.create_future()
         (self._unstored if is_event else self._notes).append((step, stored))
         self._wake()
         return stored
+
+    async def wait_as_inner_failure(self) -> None:
+        """Wait for a turn before the entry is stored. If the outer step goes on, that is stored ahead of the next turn."""
+        self._inner_failures.append(turn := self._run.loop.create_future())
+        self._wake()
+        await turn
 
     def rejoin(self, name: str) -> asyncio.Future[None] | None:
         """Return a new future for the turn of a step whose waiter was cancelled; None if that turn is over."""
@@ -277,7 +281,7 @@ class Sequencer:
         finally:
             _IS_INSTANT.set(False)
             self._busy -= 1
-            self._rounds = self._rounds_max
+            self._rounds.renew()
             self._wake()
         if not released.done():
             await released
@@ -295,14 +299,16 @@ class Sequencer:
                 return
             while self._busy:
                 await (self._store_notes() if self._notes else self._is_woken_within(None))
-            await self._let_handler_run()
+            await self._rounds.let_handler_run()
             if not self._busy:
                 calls, self._calls = self._calls, []
                 release(calls)
-                await self._let_handler_run()
+                await self._rounds.let_handler_run()
 
     async def _store_notes(self) -> None:
         release(await self._write(pop_batch(self._notes)))
+        if self._unstored or self._inner_failures:
+            await asyncio.sleep(0)  # a step stores the failures of its inner ones one by one
 
     # Timers -------------------------------------------------------------------------------------------------------
 
@@ -332,7 +338,7 @@ class Sequencer:
         def fire(_: object) -> None:
             self.causes.append((timer, entry))
             if timer.id in self.watches.marked:
-                self.watches.replay(timer, self._let_handler_run())
+                self.watches.replay(timer, self._rounds.let_handler_run())
             timer.fire()
 
         self._is_sequential = False
@@ -399,13 +405,13 @@ class Sequencer:
             turn, number, next(self._tickets), name, self._run.loop.create_future(), is_own, is_call
         )
         self._waiters.push(waiter)
-        self._rounds = self._rounds_max  # more requests may follow this one
+        self._rounds.renew()  # more requests may follow this one
         self._wake()
         return waiter.released
 
     @property
     def _has_work(self) -> bool:
-        if self._unstored or self._notes or self._calls:
+        if self._unstored or self._notes or self._calls or self._inner_failures:
             return True
         return bool(self._due or self._waiters) and self._has_turns
 
@@ -428,6 +434,10 @@ class Sequencer:
                     await asyncio.gather(self.load(), return_exceptions=True)  # a step raises its error
                 if self._notes:
                     await self._store_notes()
+                elif self._inner_failures:
+                    await self._rounds.let_handler_run()
+                    release([self._inner_failures.popleft()])
+                    await self._rounds.let_handler_run()
                 elif not self._has_turns:
                     await self._end_calls()
                 elif self._unstored and (not self._due or self._is_replaying):
@@ -441,7 +451,7 @@ class Sequencer:
 
     async def _replay_turn(self) -> None:
         """Release the waiters of the lowest turn, unless something has to come before."""
-        await self._let_handler_run()
+        await self._rounds.let_handler_run()
         await self._end_calls()
         waiter = self._waiters.first()
         if self._unstored or not self._has_turns:
@@ -478,7 +488,7 @@ class Sequencer:
         for each in released:
             each.released.set_result(None)
         if not self._is_sequential:
-            self._let_handler_run()
+            self._rounds.let_handler_run()
         if self._run.own_task is None and self._waiters.first() is not None:
             await asyncio.sleep(THREADS_ACT_WITHIN_S)
 
@@ -489,11 +499,11 @@ class Sequencer:
                 await self._is_woken_within(None)
                 continue
             release([each.released for each in self._waiters.pop_turn(waiter.turn)])
-            await self._let_handler_run()
+            await self._rounds.let_handler_run()
             await self._end_calls()
 
     async def _timer_turn(self) -> None:
-        await self._let_handler_run()
+        await self._rounds.let_handler_run()
         await self._end_calls()
         await self._give_late_turns()
         if not self._due or not (timer := self._due.popleft()).is_set:
@@ -506,7 +516,7 @@ class Sequencer:
             self._steps.cleanups.begin_turn((), timer.task)
             self._steps.advance(timer.task)
             timer.fire()
-            await self._let_handler_run()
+            await self._rounds.let_handler_run()
 
     async def _store_turn(self) -> None:
         """Store the steps that have finished, and release them."""
@@ -515,9 +525,9 @@ class Sequencer:
         if self._run.has_new_branches:  # the speed of the store must not decide how far they get
             is_own = any(step and step.name == self._own_request for step, _ in batch)
             if self._run.open_branches > self._steps.running - is_own:  # some are in no step yet
-                self._let_handler_run()
-        if self._countdown is not None:
-            await self._countdown
+                self._rounds.let_handler_run()
+        if self._rounds.countdown is not None:
+            await self._rounds.countdown
         if self.has_calls:
             await self._end_calls()
         # The large result of a call that was rerun is noted again, and has had its turn.
@@ -525,7 +535,7 @@ class Sequencer:
         if self._waiters and not any(map(self._journal.had, names)):
             await self._give_late_turns()
         if self._steps.running > len(stored):  # the next turn may follow at once
-            self._let_handler_run()
+            self._rounds.let_handler_run()
         self._steps.cleanups.begin_turn(batch)
         self._batch = []
         release([waiter for _, waiter in batch])  # after an error they have it
@@ -533,7 +543,7 @@ class Sequencer:
             if self._run.open_branches:
                 await asyncio.sleep(0)
         if self._run.open_branches:  # so may that of a step which one of them begins now
-            self._let_handler_run()
+            self._rounds.let_handler_run()
 
     async def _write(self, batch: list[Write]) -> list[asyncio.Future[None]]:
         """Store entries in one call, after the expired timers. Return their waiters, or pass them the error."""
@@ -561,33 +571,10 @@ class Sequencer:
             del self.expired[:written]
         return [stored for _, stored in batch]
 
-    @property
-    def _rounds_max(self) -> int:
-        return ROUNDS if self._run.own_task is not None else THREAD_ROUNDS
-
-    def _let_handler_run(self) -> asyncio.Future[None]:
-        """Return a future that is done when the handler has acted on its last event."""
-        self._rounds = self._rounds_max
-        if self._countdown is None:
-            self._countdown = self._run.loop.create_future()
-            self._count_down(self._countdown)
-        return self._countdown
-
-    def _count_down(self, countdown: asyncio.Future[None]) -> None:
-        self._rounds -= 1
-        if self._rounds > 0:
-            self._run.loop.call_soon(self._count_down, countdown)
-            return
-        self._countdown, self._run.has_new_branches = None, False
-        if self._steps.tasks:
-            self._steps.cleanups.look()
-        if not countdown.done():
-            countdown.set_result(None)
-
     async def _is_woken_within(self, seconds: float | None) -> bool:
         """Wait for a request, a step to store, a timer, or the end of a hold."""
         woken = self._woken = self._run.loop.create_future()
         await asyncio.wait((woken,), timeout=seconds)
         if not woken.done():  # on a busy event loop the handler's I/O may have ended in the same round
-            await self._let_handler_run()
+            await self._rounds.let_handler_run()
         return woken.done()
