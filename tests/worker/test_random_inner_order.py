@@ -39,10 +39,22 @@ async def ask_deep(ctx: Context, item: str, depth: int) -> str:
     """Each level takes rounds of the event loop."""
     if depth:
         return (await asyncio.gather(ask_deep(ctx, item, depth - 1)))[0]
+    name, extra = (
+        ctx.unique_name("ask"),
+        random.Random(f"extra {item}").choice(["", "", "key", "undo", "usage"]),
+    )
+    if extra == "key":
+        await ctx.step_key(name)
     try:
-        return await ctx.step(ctx.unique_name("ask"), ask, item)
+        found = await ctx.step(name, ask, item)
     except StepFailed as failed:
-        return failed.message.removeprefix("ConnectionError: ")
+        found = failed.message.removeprefix("ConnectionError: ")
+    else:
+        if extra == "undo":
+            await ctx.undo(name, ask, item)
+    if extra == "usage":
+        await ctx.usage.report(tokens=1)
+    return found
 
 
 @app.task(retries=1)

@@ -18,6 +18,7 @@ import pytest
 
 from flowfabric import App, Context, PermanentError
 from flowfabric.contract.errors import WaitpointClosed
+from tests.worker.slow_store import slow_down
 
 SEEDS = int(os.environ.get("FLOWFABRIC_PAYMENT_SEEDS", "60"))
 NEVER_S = 1e6
@@ -253,6 +254,8 @@ async def check(ff, plan: Plan, tokens: int, chance: random.Random) -> None:
 async def test_each_step_is_paid_once(ff, seed) -> None:
     chance = random.Random(seed)
     plan = draw(chance, chance.choice([["flaky"] * 3, ["flaky", "flaky", "refused"]]))
+    if seed % 2:
+        slow_down(ff, seed)
     await check(ff, plan, chance.choice([3, 12, 25, 10_000]), chance)
 
 
@@ -273,6 +276,13 @@ async def test_a_branch_that_a_failure_stops_cuts_no_step(ff, plan) -> None:
 @pytest.mark.parametrize("group", GROUPS)
 async def test_a_pause_inside_of_a_step_cuts_no_inner_one(ff, group, paused) -> None:
     await check(ff, ["outer", 0, [group, 0, LONG, paused]], 3, random.Random(0))
+
+
+@pytest.mark.parametrize("seed", range(SEEDS // 6))
+async def test_no_inner_step_begins_after_a_pause(ff, seed) -> None:
+    """It may come while the store notes the inner step."""
+    slow_down(ff, seed)
+    await check(ff, ["outer", 0, ["group", 0, LONG, ["reserve", 0, ["step", 1]]]], 3, random.Random(0))
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))

@@ -172,7 +172,7 @@ class HandlerView(View):
 
         It is the same at each start of the task that asks for its names in the same order. Inside of a step it
         has that step's name, as in "ask in research (2)". Branches that can fail outside of steps need a word each,
-        or a retry may swap their results, with a warning.
+        or a retry may swap their results, with a warning. So do branches inside of a step, where no warning comes.
         """
         steps = steps_of(self._run)
         with steps.calls.lock:

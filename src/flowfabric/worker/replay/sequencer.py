@@ -435,9 +435,7 @@ class Sequencer:
                 if self._notes:
                     await self._store_notes()
                 elif self._inner_failures:
-                    await self._rounds.let_handler_run()
-                    release([self._inner_failures.popleft()])
-                    await self._rounds.let_handler_run()
+                    await self._inner_failure_turn()
                 elif not self._has_turns:
                     await self._end_calls()
                 elif self._unstored and (not self._due or self._is_replaying):
@@ -501,6 +499,13 @@ class Sequencer:
             release([each.released for each in self._waiters.pop_turn(waiter.turn)])
             await self._rounds.let_handler_run()
             await self._end_calls()
+
+    async def _inner_failure_turn(self) -> None:
+        await self._rounds.let_handler_run()
+        await self._end_calls()
+        release([self._inner_failures.popleft()])
+        await self._rounds.let_handler_run()
+        await self._end_calls()
 
     async def _timer_turn(self) -> None:
         await self._rounds.let_handler_run()
