@@ -278,10 +278,17 @@ async def test_a_pause_inside_of_a_step_cuts_no_inner_one(ff, group, paused) -> 
     await check(ff, ["outer", 0, [group, 0, LONG, paused]], 3, random.Random(0))
 
 
-@pytest.mark.parametrize("seed", range(SEEDS // 6))
-async def test_no_inner_step_begins_after_a_pause(ff, seed) -> None:
+@pytest.mark.parametrize("rounds", range(10))
+async def test_no_inner_step_begins_after_a_pause(ff, rounds: int, monkeypatch) -> None:
     """It may come while the store notes the inner step."""
-    slow_down(ff, seed)
+    store = ff.backend.step.store
+
+    async def store_slowly(command):
+        for _ in range(rounds):
+            await asyncio.sleep(0)
+        return await store(command)
+
+    monkeypatch.setattr(ff.backend.step, "store", store_slowly)
     await check(ff, ["outer", 0, ["group", 0, LONG, ["reserve", 0, ["step", 1]]]], 3, random.Random(0))
 
 
