@@ -15,7 +15,6 @@ from flowfabric.contract.step import NOTE, StepDone
 from flowfabric.worker.changed_steps import (
     CANDIDATES_MAX,
     FORMER,
-    QUESTION,
     find_open_calls,
     is_stored,
     known_name,
@@ -24,6 +23,7 @@ from flowfabric.worker.changed_steps import (
 )
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.step_records import (
+    QUESTION,
     is_budget_question,
     name_left_open,
     tried_name,

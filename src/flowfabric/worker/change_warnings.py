@@ -8,7 +8,6 @@ from flowfabric.contract.relations import UNDOES_TAG, called_by
 from flowfabric.worker.attempt import Attempt
 from flowfabric.worker.changed_steps import (
     CANDIDATES_MAX,
-    QUESTION,
     is_handlers,
     is_skipped,
     is_stored,
@@ -17,6 +16,7 @@ from flowfabric.worker.changed_steps import (
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.replay.timers import Timer, TimerId, timers_in
 from flowfabric.worker.step_records import (
+    QUESTION,
     name_given_up,
     tried_name,
 )

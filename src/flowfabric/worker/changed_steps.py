@@ -26,6 +26,7 @@ from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.raised import failure_behind
 from flowfabric.worker.step_names import name_for_step
 from flowfabric.worker.step_records import (
+    QUESTION,
     StepFailed,
     check_is_text,
     is_budget_question,
@@ -42,7 +43,6 @@ Names = str | Sequence[str]
 VARIABLE: Final = "FLOWFABRIC_ON_CHANGED_STEPS"
 CANDIDATES_MAX: Final = 4
 """New steps that a warning or the questions offer as the renaming of one step."""
-QUESTION: Final = ": new or renamed"
 FORMER: Final = ": formerly"
 _NAME_BYTES_MAX: Final = limits.WAITPOINT_KEY_BYTES_MAX - len(QUESTION)
 
