@@ -19,7 +19,7 @@ from tests.simulator.history import History
 from tests.simulator.limit_checks import lease_span
 from tests.simulator.loop import now
 from tests.simulator.outcome import NEVER, Outcome
-from tests.simulator.task_checks import was_tidied_in_a_drain
+from tests.simulator.task_checks import has_changed, was_tidied_in_a_drain
 from tests.simulator.tasks import OPTIONS
 
 
@@ -377,7 +377,7 @@ def _has_failed_with_cause(outcome: Outcome, history: History, run: str) -> bool
     """Whether its undoing or a caller's has lost too many workers, or its own replay ends before a local function.
 
     New steps end it, and so does the rerun of a call whose result is not stored. No replay repeats the cleanup after
-    a worker has stopped the task.
+    a worker has stopped the task, or the error of a branch outside of steps.
     """
     above = {each.info.execution_id for each in outcome.lineage(run)}
     failed = [
@@ -385,8 +385,8 @@ def _has_failed_with_cause(outcome: Outcome, history: History, run: str) -> bool
         for each in outcome.runs.values()
         if each.state == "failed"
     ]
-    is_changed = len({note.version for note in history.notes["changes"] if note.run == run}) > 1
-    is_changed |= _has_lost_a_result(outcome, history, run) or was_tidied_in_a_drain(history, run)
+    is_changed = has_changed(history, run) or was_tidied_in_a_drain(history, run)
+    is_changed |= _has_lost_a_result(outcome, history, run)
     return any(
         (undone in above and result.category == "process_lost")
         or (undone == run and is_changed and "how local undoes this is not known" in result.message)

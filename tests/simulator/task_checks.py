@@ -447,6 +447,8 @@ def _may_not_undo(result: Any, outcome: Outcome, history: History) -> bool:
     is_unsure |= "how local undoes" in result.message and any(
         was_tidied_in_a_drain(history, note.run) for note in history.notes["tidies"]
     )
+    undone = outcome.runs[result.execution_id].info.tags.get(UNDOES_TAG, "")
+    is_unsure |= "how local undoes" in result.message and has_changed(history, undone)
     return is_unsure or history.had("deploy", "canary") or any(run.state == "cancelled" for run in undoings)
 
 
