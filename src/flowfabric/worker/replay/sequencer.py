@@ -234,7 +234,7 @@ class Sequencer:
         return stored
 
     async def wait_as_inner_failure(self) -> None:
-        """Wait for a turn before the entry is stored. If the outer step goes on, that is stored ahead of the next turn."""
+        """Wait for a turn without an entry. If the outer step goes on, it stores one ahead of the next turn."""
         self._inner_failures.append(turn := self._run.loop.create_future())
         self._wake()
         await turn
