@@ -47,6 +47,16 @@ async def test_a_call_goes_on_after_a_long_outage(world: World, monkeypatch, com
     await call_to_the_end(world)
 
 
+async def test_a_member_of_a_broken_call_says_why_it_waits(world: World, monkeypatch) -> None:
+    caller = await world.leased()
+    after_commit(monkeypatch, 1, die)
+    with pytest.raises(BREAK):
+        await world.flow.call(caller, name="c", members=MEMBERS)
+    listed = (await world.execution.list(states=(PublicState.DELAYED,))).executions
+    reasons = [(await world.execution.describe(each.execution_id)).waiting for each in listed]
+    assert {("expires within an hour" in each.message, each.until_ms) for each in reasons} == {(True, None)}
+
+
 @pytest.mark.parametrize("before", [MEMBERS[:3], (member("gone"), *MEMBERS)], ids=["fewer", "more"])
 @pytest.mark.parametrize("commits", COMMITS[:3])
 async def test_a_call_goes_on_with_other_items(world: World, monkeypatch, commits, before) -> None:
