@@ -16,13 +16,17 @@ from flowfabric import App, Context, StepFailed
 from tests.worker.slow_store import slow_down
 
 SEEDS = int(os.environ.get("FLOWFABRIC_ORDER_SEEDS", "24"))
+WAYS = ["attempt", "after a pause", "same start"]
 app = App("order")
 begun: Counter[str] = Counter()
+seen: list = []
+"""By try."""
 
 
 @pytest.fixture
 def flowfabric_app() -> App:
     begun.clear()
+    seen.clear()
     return app
 
 
@@ -57,27 +61,39 @@ async def ask_deep(ctx: Context, item: str, depth: int) -> str:
     return found
 
 
-@app.task(retries=1)
-async def tries(ctx: Context, seed: int) -> None:
-    async def branch(number: int) -> None:
-        for item in (f"{seed}.{number}.{at}" for at in range(3)):
-            assert await ask_deep(ctx, item, (seed >> number) % 2 * 2) == item
+async def twice(ctx: Context, way: str, function) -> None:
+    """Have a step fail at the end of its first try."""
 
     async def outer() -> None:
-        await asyncio.gather(*map(branch, range(2 + seed % 3)))
-        await ctx.step("last", int)  # now the last failures are stored, too
-        begun["outer"] += 1
-        if begun["outer"] == 1:
+        await function()
+        if len(seen) == 1:
             raise ConnectionError
 
     with_tries = ctx.using(retries=1, backoff=5)
-    match random.Random(seed).choice(["attempt", "after a pause", "same start"]):
+    match way:
         case "attempt":
             await ctx.step("outer", outer)
         case "after a pause":
             await with_tries.step("outer", outer)
-        case _:
+        case "same start":
             await asyncio.gather(with_tries.step("outer", outer), ctx.step("long", asyncio.sleep, 100))
+
+
+@app.task(retries=1)
+async def tries(ctx: Context, seed: int) -> None:
+    async def branch(number: int) -> None:
+        for at in range(3):
+            items = [f"{seed}.{number}.{at}.{each}" for each in range(1 + (number + at) % 2)]
+            asks = (ask_deep(ctx, item, (seed >> number) % 2 * 2) for item in items)
+            assert await asyncio.gather(*asks) == items
+        seen[-1].append(number)
+
+    async def outer() -> None:
+        seen.append([])
+        await asyncio.gather(*map(branch, range(2 + seed % 3)))
+        await ctx.step("last", int)  # now the last failures are stored, too
+
+    await twice(ctx, random.Random(seed).choice(WAYS), outer)
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
@@ -85,6 +101,45 @@ async def test_numbered_inner_steps_keep_their_numbers(ff, seed: int, caplog) ->
     if seed % 4:
         slow_down(ff, seed)
     await (await ff.submit(tries, seed)).result()
-    assert begun.pop("outer") == 2
+    assert seen[0] == seen[1]
     assert {*begun.values()} == {1}
     assert not [line for line in caplog.messages if "ConnectionError" not in line]
+
+
+@app.task(retries=1)
+async def chooses(ctx: Context, way: str, seconds: int) -> None:
+    async def answer() -> None:
+        if delay_s := 9 if seen else seconds:
+            await asyncio.sleep(delay_s)  # sleeps: by virtual time
+
+    async def outer() -> None:
+        seen.append(await ctx.first("reply", answer=answer(), late=asyncio.sleep(3)))
+
+    await twice(ctx, way, outer)
+
+
+@pytest.mark.parametrize("seconds", [0, 1])
+@pytest.mark.parametrize("way", WAYS)
+async def test_a_choice_stays(ff, way: str, seconds: int) -> None:
+    await (await ff.submit(chooses, way, seconds)).result()
+    assert seen == [("answer", None)] * 2
+
+
+@app.task(retries=1)
+async def leaves_behind(ctx: Context, way: str) -> None:
+    async def slow() -> int:
+        begun["slow"] += 1
+        return await asyncio.sleep(2, begun["slow"])  # sleeps: by virtual time
+
+    async def outer() -> None:
+        seen.append(asyncio.ensure_future(ctx.step("slow", slow)))
+        await ctx.step("quick", asyncio.sleep, 1)
+
+    await twice(ctx, way, outer)
+    await seen[-1]
+
+
+@pytest.mark.parametrize("way", WAYS)
+async def test_an_inner_step_that_outlasts_each_try_runs_once(ff, way: str) -> None:
+    await (await ff.submit(leaves_behind, way)).result()
+    assert begun == {"slow": 1}

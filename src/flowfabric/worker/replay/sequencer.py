@@ -84,7 +84,7 @@ class Sequencer:
         self._unstored: deque[Write] = deque()
         self._batch: list[Write] = []
         self._notes: deque[Write] = deque()
-        """Unstored entries that need no turn."""
+        """Unstored entries that are no events."""
         self._inner_failures: deque[asyncio.Future[None]] = deque()
         self._busy: int = 0
         """Instant calls that wait for the store."""
@@ -226,18 +226,20 @@ class Sequencer:
     def store(self, step: StepDone | None, *, is_event: bool = True) -> asyncio.Future[None]:
         """Store a step, and complete in its turn. None stores only the timers and steps before it.
 
-        An entry that is no event has no turn and goes ahead of the others, so an instant call may wait for it.
+        An entry that is no event has no turn, so an instant call may wait for it.
         """
         stored: asyncio.Future[None] = self._run.loop.create_future()
         (self._unstored if is_event else self._notes).append((step, stored))
         self._wake()
         return stored
 
-    async def wait_as_inner_failure(self) -> None:
-        """Wait for a turn without an entry. If the outer step goes on, it stores one ahead of the next turn."""
-        self._inner_failures.append(turn := self._run.loop.create_future())
-        self._wake()
-        await turn
+    async def wait_as_inner_failure(self) -> Turn:
+        """Wait for a turn without an entry, and return it. The failure is stored only if its outer step goes on."""
+        if len(self._steps.inner) > 1 or self.is_working:
+            self._inner_failures.append(released := self._run.loop.create_future())
+            self._wake()
+            await released
+        return (0, self._journal.last_number or 0, next(self._tickets))
 
     def rejoin(self, name: str) -> asyncio.Future[None] | None:
         """Return a new future for the turn of a step whose waiter was cancelled; None if that turn is over."""
@@ -307,8 +309,6 @@ class Sequencer:
 
     async def _store_notes(self) -> None:
         release(await self._write(pop_batch(self._notes)))
-        if self._unstored or self._inner_failures:
-            await asyncio.sleep(0)  # a step stores the failures of its inner ones one by one
 
     # Timers -------------------------------------------------------------------------------------------------------
 
@@ -505,7 +505,6 @@ class Sequencer:
         await self._end_calls()
         release([self._inner_failures.popleft()])
         await self._rounds.let_handler_run()
-        await self._end_calls()
 
     async def _timer_turn(self) -> None:
         await self._rounds.let_handler_run()

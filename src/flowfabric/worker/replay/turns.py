@@ -13,7 +13,7 @@ from flowfabric.contract.relations import called_by
 from flowfabric.contract.step import StepInfo, name_inside
 from flowfabric.worker.journal import StoredJournal
 from flowfabric.worker.replay.timers import TimerId
-from flowfabric.worker.step_records import is_budget_question, is_requested
+from flowfabric.worker.step_records import is_budget_question, is_requested, turn_of_failure
 
 PATIENCE_MIN_S: Final = 0.01
 PATIENCE_MAX_S: Final = 2.0
@@ -29,7 +29,7 @@ LAST: Final[Turn] = (3,)
 
 def stored_turn(step: StepInfo) -> Turn:
     """Return the turn of a stored event."""
-    return (0, step.turn or step.number)
+    return turn_of_failure(step) or (0, step.turn or step.number)
 
 
 def just_before(turn: Turn) -> Turn:

@@ -13,7 +13,8 @@ from flowfabric.contract.step import StepDone
 from flowfabric.worker.in_step import is_in_step
 from flowfabric.worker.replay.late_cancels import LateCancels
 from flowfabric.worker.replay.sequencer import Sequencer
-from flowfabric.worker.step_records import as_stored
+from flowfabric.worker.replay.turns import Turn
+from flowfabric.worker.step_records import as_stored, turn_of_failure
 
 
 class UnseenEnds:
@@ -23,7 +24,7 @@ class UnseenEnds:
         self._sequencer: Final = sequencer
         self._cancels: Final = cancels
         self.by_name: Final[dict[str, StepDone]] = {}
-        self._inner: Final[dict[str, tuple[int, int]]] = {}
+        self._inner: Final[dict[str, tuple[Turn, int]]] = {}
         """The turn and position of each inner step."""
         self.positions: Final = count(1)
         """For the entries, as they are queued."""
@@ -40,7 +41,7 @@ class UnseenEnds:
         The next try of an outer step gets the results in the order of storing. A cancelled write ends last.
         """
         if is_in_step():
-            self._inner[step.name] = (last_number or 0) + is_cancelled, position
+            self._inner[step.name] = turn_of_failure(step) or (0, (last_number or 0) + is_cancelled), position
         if is_cancelled or is_in_step():
             self.add(step)
 
@@ -50,8 +51,7 @@ class UnseenEnds:
             stored = as_stored(self.by_name[name], 0, 0)
             await (self._sequencer.rejoin(name) or self._cancels.wait_for_stored(stored))
         elif name in self._inner:
-            turn, position = self._inner[name]
-            await self._sequencer.wait(name, (0, turn), position)
+            await self._sequencer.wait(name, *self._inner[name])
 
     def take(self, name: str) -> StepDone | None:
         """Return an end, if there is one. That of an inner step stays for further tries."""
