@@ -81,8 +81,10 @@ async def ask(state: State) -> dict[str, list[Any]]:
 def graph_of(retry_on: type = KeyError, **nodes: Any) -> Any:
     """Make a graph of nodes, one after the other."""
     graph, before = StateGraph(State), START
+    # With jitter a retry may come more than a second later, after `ff.submit` has returned.
+    again = RetryPolicy(initial_interval=0, jitter=False, retry_on=retry_on)
     for name, node in nodes.items():
-        graph.add_node(name, node, retry_policy=RetryPolicy(initial_interval=0, retry_on=retry_on))
+        graph.add_node(name, node, retry_policy=again)
         graph.add_edge(before, name)
         before = name
     graph.add_edge(before, END)
