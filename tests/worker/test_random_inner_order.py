@@ -113,7 +113,8 @@ async def chooses(ctx: Context, way: str, seconds: int) -> None:
             await asyncio.sleep(delay_s)  # sleeps: by virtual time
 
     async def outer() -> None:
-        seen.append(await ctx.first("reply", answer=answer(), late=asyncio.sleep(3)))
+        late = asyncio.sleep(3)  # sleeps: by virtual time
+        seen.append(await ctx.first("reply", answer=answer(), late=late))
 
     await twice(ctx, way, outer)
 
