@@ -65,7 +65,8 @@ class _Causes:
             )
         }
         # An outage may last for the whole drain of a worker.
-        gone = {str(note.by) for note in history.notes["start"] if note.by.died_at and history.had(*OUTAGES)}
+        self.had_outage = history.had(*OUTAGES)
+        gone = {str(note.by) for note in history.notes["start"] if note.by.died_at and self.had_outage}
         gone -= {call.by for call in history.called("worker.mark_dead") if call.is_ok}
         self.silent_workers = gone | history.silenced
 
@@ -87,7 +88,7 @@ class _Causes:
         """A revoke gives the holder no time to renew after a fault."""
         if self.history.had("freeze_server", "clock_jump"):
             return True
-        return self.history.had(*OUTAGES) and any(
+        return self.had_outage and any(
             call.command.execution_id == run_id
             and getattr(call.reply, "reason", "") == "already_expired"
             and (not at or call.began - 0.01 <= at <= call.ended + 0.01)

@@ -444,11 +444,9 @@ def _may_not_undo(result: Any, outcome: Outcome, history: History) -> bool:
         sagas.REFUSAL in run.result.message for run in undoings if run.state == "failed"
     )
     is_unsure |= "was rerun since" in result.message and any(map(outcome.was_rerun, outcome.runs))
-    is_unsure |= "how local undoes" in result.message and any(
-        was_tidied_in_a_drain(history, note.run) for note in history.notes["tidies"]
-    )
-    undone = outcome.runs[result.execution_id].info.tags.get(UNDOES_TAG, "")
-    is_unsure |= "how local undoes" in result.message and has_changed(history, undone)
+    if "how local undoes" in result.message:
+        is_unsure |= any(was_tidied_in_a_drain(history, note.run) for note in history.notes["tidies"])
+        is_unsure |= has_changed(history, outcome.runs[result.execution_id].info.tags.get(UNDOES_TAG, ""))
     return is_unsure or history.had("deploy", "canary") or any(run.state == "cancelled" for run in undoings)
 
 
