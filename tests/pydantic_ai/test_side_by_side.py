@@ -61,6 +61,32 @@ async def test_each_run_gets_its_own_answers(ff, way, topics) -> None:
     assert not await run.log()
 
 
+@app.task(retries=1)
+async def fails_beside(ctx: Context) -> str:
+    async def check() -> None:
+        await asyncio.sleep(1)  # sleeps: by virtual time
+        if not ctx.attempt:
+            raise ConnectionError
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(ctx.step("check", check))
+        found = group.create_task(writer.run("a"))
+    return found.result().output
+
+
+async def test_a_cancel_during_the_report_of_an_answer_keeps_it(ff, monkeypatch) -> None:
+    spend = ff.backend.budget.spend
+
+    async def spend_slowly(command):
+        await asyncio.sleep(2)  # sleeps: by virtual time
+        return await spend(command)
+
+    monkeypatch.setattr(ff.backend.budget, "spend", spend_slowly)
+    await ff.client.budgets.set("model", {"calls": 9})
+    assert await (await ff.submit(fails_beside.using(budget="model"))).result() == "on a"
+    assert paid == ["a"]
+
+
 async def propose(messages, _) -> ModelResponse:
     last = messages[-1].parts[0].content
     return ModelResponse(parts=[ToolCallPart("pay", {"to": last}) if len(messages) == 1 else TextPart(last)])

@@ -42,7 +42,9 @@ from flowfabric.pydantic_ai.errors import keep_members, reraise
 from flowfabric.pydantic_ai.request_limits import RequestLimit
 from flowfabric.pydantic_ai.requests import encode_request, response_in
 from flowfabric.worker.context import Context, current_context
+from flowfabric.worker.in_step import step_here
 from flowfabric.worker.replay.by_input import next_name, steps_here
+from flowfabric.worker.replay.late_results import store_late
 from flowfabric.worker.replay.library_limits import note_step
 from flowfabric.worker.replay.open_waits import FRAMEWORK_ROUNDS
 from flowfabric.worker.step_records import StepFailed
@@ -143,6 +145,7 @@ class Units(JournalCallableOperationBackend[None]):
             has_run = True
             if not (is_request or isinstance(operation_id, ModelCompactMessagesId)):
                 return await body()
+            started_at_ms = steps.now_ms()
             try:
                 with limit.inside_step():
                     async with spending_on_failure():
@@ -151,8 +154,17 @@ class Units(JournalCallableOperationBackend[None]):
                 keep_members(error)
                 raise
             messages = cast("list[ModelMessage]", cache_key[1]) if is_request else []
-            await spend(cost := cost_of_recorded(response_in(recorded), messages))
-            return encode_request(recorded, messages, cost) if is_request else recorded
+            cost = cost_of_recorded(response_in(recorded), messages)
+
+            async def encode() -> object:
+                return encode_request(recorded, messages, cost) if is_request else recorded
+
+            try:
+                await spend(cost)
+            except asyncio.CancelledError:  # the answer is paid for, and the report has counted
+                store_late(steps, step_here(), started_at_ms, unit, encode)
+                raise
+            return await encode()
 
         steps, step = steps_here(), _fit(next_name(_fit(self._name_of(ctx, operation_id, name, cache_key))))
         if _is_in_order(operation_id, cache_key):

@@ -1,19 +1,19 @@
-"""The plain function of an async handler's step. No cancel stops its thread, so its result is stored also after one."""
+"""Results that are stored also after a cancel: that of a step's thread, and one that only waits for its report."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from flowfabric.contract.errors import FlowFabricError
 from flowfabric.contract.step import StepDone
 from flowfabric.worker.errors import HandlerError
 from flowfabric.worker.steps import Steps
-from flowfabric.worker.threads import StepThread
 
 Value = TypeVar("Value")
+Result = Callable[[], Awaitable[object]]
 
 
 async def run_in_thread(steps: Steps, name: str, started_at_ms: int, call: Callable[[], Value]) -> Value:
@@ -22,16 +22,21 @@ async def run_in_thread(steps: Steps, name: str, started_at_ms: int, call: Calla
     try:
         return await thread.result()
     except asyncio.CancelledError:
-        if steps.run.why_cancelled is None:
-            steps.running += 1
-            steps.late[name] = asyncio.ensure_future(_store(steps, name, started_at_ms, call, thread))
-            steps.late[name].add_done_callback(lambda _: steps.late.pop(name))
+        store_late(steps, name, started_at_ms, call, lambda: thread.future)
         raise
 
 
-async def _store(steps: Steps, name: str, started_at_ms: int, call: object, thread: StepThread[Any]) -> None:
+def store_late(steps: Steps, name: str, started_at_ms: int, call: object, result: Result) -> None:
+    """Store the result of a step that its handler has cancelled. A later request for the step gets it."""
+    if steps.run.why_cancelled is None:
+        steps.running += 1
+        steps.late[name] = asyncio.ensure_future(_store(steps, name, started_at_ms, call, result))
+        steps.late[name].add_done_callback(lambda _: steps.late.pop(name))
+
+
+async def _store(steps: Steps, name: str, started_at_ms: int, call: object, result: Result) -> None:
     try:
-        value = await thread.future
+        value = await result()
     except BaseException:  # it runs again, and raises to its caller then
         steps.drop("")
         return
