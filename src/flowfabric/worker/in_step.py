@@ -6,6 +6,7 @@ it then gets the results of its inner steps again, and repeats the one that it h
 
 from __future__ import annotations
 
+import asyncio
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
 
@@ -61,6 +62,35 @@ def check_may_wait(name: str) -> None:
             f"step {outer!r} cannot wait for {name!r}: wait in the task itself, between two steps",
             category="wait_in_step",
         )
+
+
+async def begin_inside(steps: Steps, scope: Scope, name: str) -> None:
+    """Add an inner step to the current try of its outer one."""
+    await store_failures_of(steps, scope)
+    await wait_for_former_try(steps, name)
+    if scope.has_failed:
+        raise asyncio.CancelledError("the step has ended")
+    steps.check_unused(name)
+    scope.inner.append(name)
+
+
+async def store_failures_of(steps: Steps, scope: Scope) -> None:
+    """Store the failures of inner steps, because their outer one goes on."""
+    while scope.failures and not scope.has_failed:
+        failure = scope.failures.pop(0)
+        # The outer step may fail meanwhile. Its next try waits for this write, or it would store another end.
+        stored = steps.inner[failure.name] = steps.run.loop.create_future()
+        try:
+            await steps.store(failure)
+        finally:
+            if not stored.done():
+                steps.inner.pop(failure.name).set_result(None)
+
+
+async def wait_for_former_try(steps: Steps, name: str) -> None:
+    """Wait for an inner step that has outlasted a try of its outer one."""
+    if name in steps.inner and name not in steps.names:
+        await asyncio.wait((steps.inner[name],))
 
 
 async def note_inside(steps: Steps, name: str) -> None:

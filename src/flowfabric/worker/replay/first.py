@@ -170,12 +170,8 @@ async def first(
         _check(name, entry, branches)
         steps.check_unused(entry)
         steps.check_unused(at_once)
-        stored = (await steps.journal.read()).steps
-        # The next try of an outer step may come in the start that has chosen, and while that choice is being stored.
-        if storing := [steps.inner[each] for each in (entry, at_once) if each in steps.inner]:
-            await asyncio.wait(storing)
-        entry = at_once if at_once in stored or at_once in steps.unseen.by_name else entry
-        was_at_once = entry == at_once or name_left_open(at_once) in stored
+        entry = at_once if await steps.read(at_once) is not None else entry
+        was_at_once = entry == at_once or steps.journal.had(name_left_open(at_once))
         race = _Race(steps, entry, await _read_winner(steps, entry, branches), was_at_once=was_at_once)
         for label, branch in branches.items():
             if isinstance(branch, Time):
@@ -225,7 +221,7 @@ def _check(name: object, entry: str, branches: Mapping[str, object]) -> None:
 
 
 async def _read_winner(steps: Steps, entry: str, branches: Mapping[str, object]) -> str | None:
-    stored = await steps.read(entry) or steps.unseen.by_name.get(entry)
+    stored = await steps.read(entry)
     winner = msgspec.json.decode(stored.payload.data, type=str) if stored is not None else None
     if winner is not None and winner not in branches:
         with steps.run.fatal_errors():

@@ -6,6 +6,7 @@ that later starts give them.
 
 from __future__ import annotations
 
+import asyncio
 from itertools import count
 from typing import Final
 
@@ -45,14 +46,17 @@ class UnseenEnds:
         if is_cancelled or is_in_step():
             self.add(step)
 
-    async def wait_for_turn(self, name: str) -> None:
-        """Wait for an end in its turn, or before the next one."""
-        if not is_in_step():
+    async def take(self, name: str, late: asyncio.Future[None] | None) -> StepDone | None:
+        """Return an end in its turn, or before the next one. That of an inner step stays for further tries.
+
+        `late` stores the end of a cancelled step that still runs. There is none if that step fails.
+        """
+        done = self.by_name.get(name)  # the success of its outer step may drop it meanwhile
+        if late is not None:
+            await asyncio.wait((late,))
+        elif not is_in_step():
             stored = as_stored(self.by_name[name], 0, 0)
             await (self._sequencer.rejoin(name) or self._cancels.wait_for_stored(stored))
         elif name in self._inner:
             await self._sequencer.wait(name, *self._inner[name])
-
-    def take(self, name: str) -> StepDone | None:
-        """Return an end, if there is one. That of an inner step stays for further tries."""
-        return self.by_name.get(name) if is_in_step() else self.by_name.pop(name, None)
+        return self.by_name.get(name, done) if is_in_step() else self.by_name.pop(name, done)
