@@ -11,6 +11,7 @@ from contextlib import closing
 from pathlib import Path
 from urllib.parse import quote
 
+from flowfabric.contract.limits import LET_IN_UNTIL_MS
 from tests.cli.running import Dev, answer, dev, environment, flowfabric
 
 
@@ -68,6 +69,12 @@ def test_describe_says_what_would_help(running: Dev) -> None:
     shown = flowfabric("describe", made["execution_id"][-36:][:8], cwd=running.folder).stdout
     assert "no live worker runs task nobody-does-this" in shown
     assert "start a worker that runs nobody-does-this" in shown
+
+
+def test_an_unreleased_run_has_no_start_time(running: Dev) -> None:
+    held = ("--kind", "greet", "--delay-until-ms", str(LET_IN_UNTIL_MS))
+    made = answer("admin", "execution", "create", *held, cwd=running.folder)
+    assert "not released yet" in flowfabric("describe", made["execution_id"], cwd=running.folder).stdout
 
 
 def test_describe_shows_what_went_in_and_came_out(running: Dev) -> None:

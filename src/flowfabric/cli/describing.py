@@ -147,7 +147,7 @@ def _facts(
         ("created", _at(snapshot.created_at_ms, now_ms)),
         ("started", _at(snapshot.started_at_ms, now_ms)),
         ("ended", _at(snapshot.completed_at_ms, now_ms)),
-        ("not before", _at(snapshot.not_before_ms, now_ms)),
+        ("not before", output.name_hold(snapshot.not_before_ms) or _at(snapshot.not_before_ms, now_ms)),
         ("deadline", _at(snapshot.deadline_at_ms, now_ms)),
         ("kept until", _kept_until(snapshot.retention_due_at_ms, now_ms)),
         ("worker", _holder(snapshot, now_ms)),

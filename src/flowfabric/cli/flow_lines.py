@@ -146,7 +146,7 @@ def why(tree: Members, member: MemberInfo, losers: dict[ExecutionId, str], now_m
     elif state is PublicState.WAITING and (reason := tree.reasons.get((execution.kind, execution.lane))):
         yield reason
     elif state is PublicState.DELAYED and execution.not_before_ms is not None:
-        yield output.ago(execution.not_before_ms, now_ms)
+        yield output.name_hold(execution.not_before_ms) or output.ago(execution.not_before_ms, now_ms)
     elif state not in TERMINAL_STATES and execution.progress is not None:
         yield output.progress_text(execution.progress)
     started_at_ms, ended_at_ms = execution.started_at_ms, execution.completed_at_ms

@@ -14,6 +14,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import IO, TYPE_CHECKING, Any, Final, cast
 
+from flowfabric.contract.limits import LET_IN_UNTIL_MS
 from flowfabric.telemetry.printable import printable
 
 if TYPE_CHECKING:
@@ -225,6 +226,11 @@ def ago(then_ms: int | None, now_ms: int) -> str:
         return "-"
     length = duration(abs(now_ms - then_ms))
     return f"{length} ago" if then_ms <= now_ms else f"in {length}"
+
+
+def name_hold(not_before_ms: int | None) -> str:
+    """Describe the delay of a run that waits for its workflow, call or schedule. Empty for a real time."""
+    return "not released yet" if (not_before_ms or 0) >= LET_IN_UNTIL_MS else ""
 
 
 def duration(ms: int) -> str:

@@ -172,7 +172,7 @@ def _serves(worker: WorkerRecord, definition: ExecutionDefinition) -> bool:
     )
 
 
-def is_held(loaded: Loaded) -> bool:
+def is_unreleased(loaded: Loaded) -> bool:
     """Say whether a run was created to wait until its workflow, call or schedule lets it begin, and that has not."""
     has_deadline = loaded.definition.deadline_at_ms is not None
     return has_deadline and loaded.record.eligible_since_ms >= limits.LET_IN_UNTIL_MS
@@ -208,7 +208,7 @@ def waiting(
             reason="blocked", message=f"it is suspended ({what}); a signal or an operator lets it go on"
         )
     match state.eligibility_state:
-        case EligibilityState.NOT_ELIGIBLE_UNTIL_TIME if is_held(loaded):
+        case EligibilityState.NOT_ELIGIBLE_UNTIL_TIME if is_unreleased(loaded):
             return Waiting(
                 reason="delayed",
                 message="its workflow, call or schedule has yet to let it begin, or it expires within an hour",

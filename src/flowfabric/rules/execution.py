@@ -52,7 +52,7 @@ from flowfabric.contract.execution import (
 )
 from flowfabric.contract.indexing import index_entries, is_ready
 from flowfabric.contract.lease import LeaseEvent
-from flowfabric.contract.projections import info, is_held
+from flowfabric.contract.projections import info, is_unreleased
 from flowfabric.contract.repetition import actor_of
 from flowfabric.contract.states import (
     BLOCKED,
@@ -221,7 +221,7 @@ def _reason_of(command: ExecutionReplay) -> str | None:
 def _was_never_released(loaded: Loaded) -> bool:
     """Say whether a run has ended while it was held for its parent. Alone it would do work that nothing waits for."""
     record = loaded.record
-    return is_held(loaded) and record.flow_id is None and record.started_at_ms is None
+    return is_unreleased(loaded) and record.flow_id is None and record.started_at_ms is None
 
 
 @decides("execution.expire")

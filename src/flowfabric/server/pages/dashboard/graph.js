@@ -1,10 +1,10 @@
 // The graph of a workflow: its visible part, as cards and the links between them.
 
 import { h } from "./dom.js";
-import { ago, counted, number, tookOf } from "./format.js";
+import { counted, number, tookOf } from "./format.js";
 import { button } from "./parts.js";
 import { place } from "./places.js";
-import { briefly as whyItWaits, progressText } from "./reasons.js";
+import { briefly as whyItWaits, progressText, startText } from "./reasons.js";
 import { isFlow, toRun } from "./route.js";
 import { ENDED, FAILED, sign, tone, word } from "./states.js";
 
@@ -38,7 +38,7 @@ export function briefly(member, { members, reasons, held }) {
   if (ENDED.has(state)) return word(state);
   if (state === "active") return progressText(execution.progress ?? {}) || word(state);
   if (heldOf(execution, held)) return held.get(execution.execution_id).text;
-  if (state === "delayed" && execution.not_before_ms) return `Starts ${ago(execution.not_before_ms)}`;
+  if (state === "delayed" && execution.not_before_ms) return startText(execution);
   if (state !== "waiting_children") return whyItWaits(execution, reasons?.get(execution.execution_id)) || word(state);
   if (parts && started) return `Running, ${counted(parts, "member")}`;
   const open = upstreams.map((id) => members.get(id)).filter((upstream) => upstream?.execution.public_state !== "completed");
