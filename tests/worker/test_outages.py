@@ -12,7 +12,7 @@ from flowfabric.contract.errors import OutcomeUnknown
 from flowfabric.contract.execution import ResultCompleted
 from flowfabric.engine.supervisor import Engine
 from flowfabric.server.run import running
-from flowfabric.worker import App, SyncContext, Worker
+from flowfabric.worker import App, Context, SyncContext, Worker
 from tests.proxy import Proxy
 from tests.worker.rig import Rig, opened, until
 
@@ -90,3 +90,41 @@ async def test_a_lease_that_is_lost_in_an_outage_arrives_as_a_cancel(
         await rig.submit(falls_back, how=verb)
         await until(lambda: bool(raised))
     assert raised[0] is asyncio.CancelledError
+
+
+@app.task
+async def greet(ctx: Context) -> str:
+    await ctx.stream("frame")
+    return "hello"
+
+
+@app.task
+async def uses_its_handle(ctx: Context) -> list[object]:
+    run = await ctx.submit(greet)
+    found = [await run.result(), await run.state(), *[each.value async for each in run.stream(called=True)]]
+    await (await ctx.submit(charge.using(delay="1h"))).cancel()
+    return found
+
+
+uses_it_apart = app.task(name="uses_it_apart", process=True)(uses_its_handle.function)
+
+
+@pytest.mark.parametrize("task", [uses_its_handle, uses_it_apart], ids=lambda task: task.name)
+async def test_the_handle_of_a_submit_outlasts_an_outage(rig: Rig, monkeypatch, task) -> None:
+    def lose_first_reply(call):
+        sent = []
+
+        async def send(command):
+            sent.append(await call(command))
+            if len(sent) == 1:
+                raise OutcomeUnknown
+            return sent[-1]
+
+        return send
+
+    for verb in ("read_state", "cancel"):
+        monkeypatch.setattr(rig.stores.execution, verb, lose_first_reply(getattr(rig.stores.execution, verb)))
+    async with Worker(rig.stores, app, concurrency=2):
+        ended = await rig.result(await rig.submit(task))
+    assert isinstance(ended, ResultCompleted), ended
+    assert ended.result.data == b'["hello","completed","frame"]'
