@@ -10,6 +10,7 @@ from flowfabric import App, Context, StepFailed
 from flowfabric.contract import limits
 from flowfabric.contract.lane import LaneSetState
 from flowfabric.contract.states import LaneState
+from flowfabric.deadlines import drop_error
 from flowfabric.worker import kept_undos
 from tests.worker.travel import book, both, broken, happened, release, undone
 
@@ -209,3 +210,33 @@ async def test_a_later_start_of_an_undoing_knows_the_former_name(ff, count, is_s
     await ff.advance(minutes=5)
     assert undone() == [f"release flight {number}" for number in reversed(range(count))]
     assert (await run.describe()).undoing.public_state.value == "completed"
+
+
+@app.task
+async def reserves(what: str) -> str:
+    return await book(what)
+
+
+@app.task(retries=1, backoff="10s")
+async def leaves_a_branch(ctx: Context) -> None:
+    has_failed = asyncio.Event()
+
+    async def late() -> None:
+        await has_failed.wait()
+        await ctx.undo("hotel", release, await ctx.call(reserves, "hotel"))
+
+    if ctx.attempt:
+        await ctx.call(reserves, "flight")
+    else:
+        await both(ctx, "visa")
+        asyncio.create_task(late()).add_done_callback(drop_error)
+    try:
+        await ctx.step("check", int, "no number")
+    finally:
+        has_failed.set()
+
+
+async def test_a_failed_attempt_gets_no_result_of_a_later_call(ff) -> None:
+    await ff.submit(leaves_a_branch)
+    await ff.advance(minutes=3)
+    assert undone() == ["release visa"]
