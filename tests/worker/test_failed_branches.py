@@ -9,7 +9,7 @@ import random
 import pytest
 
 from flowfabric import App, Context, RetryableError, StepFailed
-from tests.worker.test_detours import SEEDS, app, finish, notify, say, sent, starts, work
+from tests.worker.test_detours import SEEDS, app, finish, notify, say, sent, starts, work, work_for
 
 
 @pytest.fixture
@@ -377,3 +377,30 @@ async def fails_twice(ctx: Context, trouble: str, other: str) -> float:
 )
 async def test_a_retry_does_not_wait_for_the_cancels_of_another_forgotten_failure(ff, trouble, other) -> None:
     assert await finish(ff, fails_twice, trouble, other) == (pytest.approx(100, abs=3), [])
+
+
+@app.task(retries=1)
+async def is_late_beside(ctx: Context, limit: str) -> object:
+    """A failure shares its turn with a step of another branch. That branch then begins a late step again."""
+
+    async def limited() -> str:
+        await asyncio.gather(ctx.step("quick", work_for, 1, False))
+        slow = asyncio.ensure_future(ctx.step("slow", work_for, 3, False))
+        if limit == "wait" and (await asyncio.wait([slow], timeout=1))[1]:
+            slow.cancel()
+        with contextlib.suppress(TimeoutError, asyncio.CancelledError):
+            await asyncio.wait_for(slow, 1)
+            return "in time"
+        await ctx.step("slow", work_for, 3, False)
+        return "again"
+
+    failing = ctx.step("work", work_for, 1, not ctx.attempt)
+    _, found = await asyncio.gather(failing, limited(), return_exceptions=True)
+    if not ctx.attempt:
+        raise ConnectionError
+    return found
+
+
+@pytest.mark.parametrize("limit", ["wait", "wait_for"])
+async def test_a_time_limit_keeps_its_cancel_beside_a_forgotten_failure(ff, limit) -> None:
+    assert await finish(ff, is_late_beside, limit) == ("again", [])

@@ -66,8 +66,8 @@ class Failures:
         """These keys, by the tasks that have started the failed branches."""
         self._replayed: dict[str, int] = {}
         """By the names of stored failures that the handler got again: the number of causes before."""
-        self._cancels: dict[str, influence.Names] = {}
-        """By the names of the entries of cancels: the failures that can have caused each."""
+        self._cancels: dict[str, tuple[influence.Names, bool]] = {}
+        """By the entries of cancels: the failures that can have caused each, and whether a time limit has sent it."""
         self._cleanups: list[str] = []
         self._going_on: asyncio.Task[Any] | None = None
         """The task that got a result in this round of the event loop."""
@@ -146,7 +146,7 @@ class Failures:
         """Store a failure or a cancel if the handler goes on."""
         self.detours.fork(name)
         if isinstance(error, asyncio.CancelledError) and self._influence.latest:
-            self._cancels[name] = self._influence.latest
+            self._cancels[name] = self._influence.latest, self._influence.is_limit
         self._unsaved.append(_UnsavedFailure(error, name, describe, needs_turn))
 
     async def keep(self, *, is_stored: bool = False) -> None:
@@ -200,7 +200,7 @@ class Failures:
         recovered = self._journal.recovered.intersection(self.together)
         groups = (self.together.get(name, (name,)) for name in names)
         again = {part for group in groups if group[0] not in recovered for part in group}
-        again |= {name for name, causes in self._cancels.items() if not again.isdisjoint(causes)}
+        again.update(self._find_cancels(again))
         for find_more in self.followers:
             again.update(find_more(again))
         # The handler sees only the last try of a step, and the cancels of its tries.
@@ -209,6 +209,17 @@ class Failures:
         again -= {each.name for each in self._unsaved if not self._journal.had(each.name)}
         if again or notes or self._cleanups:
             await self._journal.forget_failures(again, self._cleanups, notes)
+
+    def _find_cancels(self, failures: set[str]) -> list[str]:
+        """Name the cancels that these failures can have caused.
+
+        That of a time limit stays if its step has a result by now. Else the result would overtake the stored limit.
+        """
+        return [
+            name
+            for name, (causes, is_limit) in self._cancels.items()
+            if not (failures.isdisjoint(causes) or (is_limit and self._journal.has(name.rpartition(": ")[0])))
+        ]
 
     def _find_unanswered(self) -> list[str]:
         """Name the open failures, except ones after which an earlier start began a step or wait."""

@@ -29,11 +29,16 @@ class Influence:
     def __init__(self) -> None:
         self.latest: Names = ()
         """The failures that the tasks of its turn are under."""
+        self.is_limit: bool = False
+        """The event is the expiry of a time limit."""
         self._task_ids: set[int] = set()
         """Of the tasks that have got an event of their own in that turn."""
 
-    def pass_on(self, task: object, names: Names, *, shares_turn: bool = False) -> None:
+    def pass_on(
+        self, task: object, names: Names, *, shares_turn: bool = False, is_limit: bool = False
+    ) -> None:
         """Note that an event reaches a task that is under an influence."""
+        self.is_limit = is_limit
         if not shares_turn:
             self.latest = ()
             self._task_ids.clear()

@@ -117,7 +117,9 @@ class Timers:
         self._counts[site.function] += 1
         timer_id = (site.function, self._counts[site.function])
         self._all.add(timer := Timer(timer_id, site, task, callback, has_passed=has_passed))
-        timer.pass_influence = partial(self.influence.pass_on, timer.task, self.influence.take())
+        timer.pass_influence = partial(
+            self.influence.pass_on, task, self.influence.take(), is_limit=not site.is_sleep
+        )
         if has_passed:
             self._passed.append(timer)
         if task is not None:
