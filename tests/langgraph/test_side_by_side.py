@@ -148,6 +148,28 @@ async def test_a_copy_that_comes_too_late_is_warned_of(ff) -> None:
     assert "has gone to another input" in line.text
 
 
+@app.task(retries=1)
+async def begins_elsewhere(ctx: Context) -> dict[str, str]:
+    """The first attempt leaves a name without a result. Another input takes it, and the first one comes later."""
+
+    async def fail_at_first(state: Topic) -> Drafts:
+        if not ctx.attempt:
+            raise ConnectionError
+        return await draft(state)
+
+    graph = StateGraph(Topic).add_node(once(fail_at_first)).add_edge(START, "fail_at_first").compile()
+    topics = "ba" if ctx.fencing_token == 2 else "ab"
+    found = {each: (await graph.ainvoke({"messages": each}))["drafts"][0] for each in topics}
+    await ctx.sleep("rest", 1)
+    return found
+
+
+async def test_a_name_without_a_result_changes_its_owner(ff) -> None:
+    run = await ff.submit(begins_elsewhere)
+    assert (await run.result(), paid) == ({"a": "on a", "b": "on b"}, Counter("ab"))
+    assert "another input" not in str(await run.log())
+
+
 @pytest.fixture
 def keys(tmp_path, monkeypatch) -> None:
     write_keys(tmp_path / "keys", new_key("one"), monkeypatch)

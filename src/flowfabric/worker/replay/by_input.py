@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from contextlib import nullcontext
+from functools import cached_property
+from itertools import accumulate
 from typing import Final
 
 import msgspec
@@ -97,16 +99,25 @@ class NamesByInput:
         detours.use(place, name)
         if known is None and (place, digest) in self._given_away:
             self._warn(f"the result of {place!r} has gone to another input: do slow work before it in steps")
-        if known is None and name in free:
-            self._given_away.add((place, free[name]))
-        if free.pop(name, None) is None and name not in self._kept.steps:
-            self._note(place, name, digest, work)
+        owner = free.pop(name, None)
+        if owner is None:
+            if name not in self._kept.steps:
+                self._note(place, name, digest, work)
+        elif known is None and name in self._with_entries:
+            self._given_away.add((place, owner))
+        elif known is None:  # else a later start would give this result to the former input
+            self._note(place, name, digest, work, suffix=f" at {self._steps.run.lease.lease_epoch}")
         self.under_way[name] = place, digest
         if work:
             self._last_tries[place, work, digest] = name
             self._steps.departures.nodes.add(name)
         self._taken.set()
         return name
+
+    @cached_property
+    def _with_entries(self) -> set[str]:
+        """The stored names, and their beginnings: the steps of an agent follow its name."""
+        return {start for name in self._kept.steps for start in accumulate(name.split(": "), "{}: {}".format)}
 
     def _expects_owners(self, place: str) -> bool:
         """The names of a detour go to no other input, so their owners may come at any time."""
@@ -134,8 +145,8 @@ class NamesByInput:
         finally:
             self._steps.drop("")
 
-    def _note(self, place: str, name: str, digest: str, work: str | None) -> None:
-        """Queue the note of a new name. It is stored before its step's result."""
+    def _note(self, place: str, name: str, digest: str, work: str | None, suffix: str = "") -> None:
+        """Queue the note of a name. It is stored before its step's result, and replaces an earlier one."""
         others = [other for at, other in self.under_way.copy().values() if at == place]
         if work is not None and digest in others:
             self._warn(
@@ -146,7 +157,7 @@ class NamesByInput:
             former = self._last_tries.get((place, work, digest), "")
             note = _Note(place, name, digest, bool(others), former, repeats_cuts=True)
             payload = Payload(msgspec.json.encode(note), JSON_CONTENT_TYPE)
-            entry = StepDone(name=INPUT + short_name(name), payload=payload)
+            entry = StepDone(name=INPUT + short_name(name + suffix), payload=payload)
             self._steps.sequencer.store(entry, is_event=False).add_done_callback(drop_error)
         elif others:
             self._warn(
