@@ -178,6 +178,23 @@ async def test_calls_and_submits_of_a_task_share_its_name(ff, first, then) -> No
 
 
 @app.task(retries=1)
+async def waits_on_its_detour(ctx: Context, then: str) -> str:
+    try:
+        await work(ctx, "step")
+    except StepFailed:
+        await say(ctx, "inner submit", "failed")
+        await ctx.sleep("nap", 1)  # the start that fails does not see the submit
+        raise
+    return await say(ctx, then, "done")
+
+
+@pytest.mark.parametrize("then", ["call", "submit", "inner submit"])
+async def test_the_inner_submit_of_a_detour_takes_no_name_in_silence(ff, then) -> None:
+    found, lines = await finish(ff, waits_on_its_detour, then)
+    assert (found, sent) == ("done", ["failed", "done"]) or "does not run" in str(lines)
+
+
+@app.task(retries=1)
 def reports_plainly(ctx: SyncContext) -> str:
     try:
         ctx.progress(1 / ctx.retry_count)

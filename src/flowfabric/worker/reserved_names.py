@@ -62,7 +62,8 @@ def warn_if_used_inside(steps: Steps, name: str) -> None:
     line = [name]
     while line[-1] in kept.inside_finished and (outer := find_outer_step(line[-1], kept.steps)) not in line:
         line.append(outer or "")
-    if not steps.names.isdisjoint(line[1:]):  # else changed code has moved it out
+    # Else changed code has moved it out.
+    if any(each in steps.names or each in kept.after_failures for each in line[1:]):
         TaskLog(steps.run).warning(
             f"{name!r} does not run: step {line[1]!r} has used that name before, and its result counts. If this is "
             "other work, give it a name of its own"
