@@ -351,3 +351,30 @@ async def test_a_pause_stops_the_open_waits_that_a_cleanup_awaits(ff, pauses_in)
     await ff.advance(hours=1)
     await run.approve()
     assert await run.result()
+
+
+@app.task
+async def ponders(ctx: Context) -> None:
+    await ctx.sleep("pondering", 1.5)
+
+
+@app.task
+async def cancels_in_a_pause(ctx: Context) -> None:
+    """The third start requests an open call, and cancels it between a pause and the turn of a new step."""
+    call = asyncio.create_task(ctx.call(ponders))
+    await ctx.sleep("nap", 1)
+
+    async def cancel() -> None:
+        await asyncio.sleep(0)
+        call.cancel()
+
+    if ctx.fencing_token == 2:
+        await ctx.delay(1)
+    pauses = [ctx.delay(1)] if ctx.fencing_token == 3 else []
+    await asyncio.gather(ctx.step("new", int), *pauses, cancel())
+
+
+async def test_a_call_that_is_cancelled_in_a_pause_is_no_sign_of_changed_code(ff) -> None:
+    run = await ff.submit(cancels_in_a_pause)
+    await run.result()
+    assert not await run.log()
