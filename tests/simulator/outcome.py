@@ -24,6 +24,7 @@ from flowfabric.contract.stream import ATTEMPT_STARTED, StreamReadSummary, Summa
 from flowfabric.payloads.settings import with_codec
 from flowfabric.worker.leases import DRAINING
 from flowfabric.worker.replay.timers import EXPIRED
+from flowfabric.worker.step_records import CLEANUP_ENDS
 from tests.simulator import relays, sagas, scripted
 from tests.simulator.history import History
 from tests.simulator.lateness import CLOCK_FAULTS
@@ -201,8 +202,11 @@ class Outcome:
         return is_whole and not self.may_swap_calls(run) and not self._has_swapped_with_a_warning(run)
 
     def has_forgotten_timers(self, run: str) -> bool:
+        """The end of a slow cancel counts as one."""
         stores = (each for each in self._history.requested("step.store") if each.execution_id == run)
-        return any(name.startswith(EXPIRED) for each in stores for name in each.forget)
+        return any(
+            name.startswith(EXPIRED) or name.endswith(CLEANUP_ENDS) for each in stores for name in each.forget
+        )
 
     def _has_swapped_with_a_warning(self, run: str) -> bool:
         """Whether numbered steps have overtaken a branch with a forgotten timer or failure, as the manual says."""

@@ -173,6 +173,13 @@ async def test_a_failed_branch_leaves_other_calls_their_numbers(ff, trouble) -> 
     assert (await finish(ff, stamps, trouble))[0] == sent == ["attempt 0"]
 
 
+async def clean_up_slowly() -> None:
+    try:
+        await asyncio.Event().wait()
+    finally:
+        await asyncio.sleep(1.5)  # sleeps: by virtual time
+
+
 @app.task(retries=3)
 async def takes_turns(ctx: Context, ways: list[tuple[str, int]], collects: bool) -> list[int]:
     async def fail(seconds: int) -> None:
@@ -192,6 +199,11 @@ async def takes_turns(ctx: Context, ways: list[tuple[str, int]], collects: bool)
         elif way == "limit":
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(ctx.step(f"work {number}", asyncio.sleep, 9), seconds)
+        elif way == "cancel":
+            work = asyncio.create_task(ctx.step(f"work {number}", clean_up_slowly))
+            await ctx.step(f"watch {number}", asyncio.sleep, seconds)
+            work.cancel()
+            await asyncio.wait([work])
         elif way == "fail":
             await ctx.step(f"work {number}", fail, seconds)
         elif way == "second try":
@@ -208,11 +220,11 @@ async def takes_turns(ctx: Context, ways: list[tuple[str, int]], collects: bool)
 
 
 @pytest.mark.parametrize("collects", [False, True])
-@pytest.mark.parametrize("way", ["sleep", "limit", "step", "second try"])
+@pytest.mark.parametrize("way", ["sleep", "limit", "cancel", "step", "second try"])
 @pytest.mark.parametrize("seconds", [(1, 1, 1), (1, 2, 3), (1, 2, 2), (2, 1, 3), (1, 3, 2)])
 @pytest.mark.parametrize("order", [1, -1])
 async def test_a_forgotten_timer_swaps_no_numbers_in_silence(ff, collects, way, seconds, order) -> None:
-    """The timer runs anew at the retry, so stored steps of other branches overtake its branch."""
+    """The timer runs anew at the retry, so other branches overtake its own. A cancel takes no time any more."""
     ways = [*zip(["fail", way, "step"], seconds, strict=True)][::order]
     run = await ff.client.submit(takes_turns, ways, collects)
     await ff.advance(minutes=5)
@@ -220,7 +232,8 @@ async def test_a_forgotten_timer_swaps_no_numbers_in_silence(ff, collects, way, 
         "got its number after" in each.text for each in [each async for each in run.log(follow=False)]
     )
     assert await run.result() == [0, 1, 2] or is_warned
-    assert not is_warned or (way in ("sleep", "limit") and seconds[0] <= seconds[1])
+    ends_s = {"sleep": seconds[1], "limit": seconds[1], "cancel": seconds[1] + 1.5}
+    assert not is_warned or seconds[0] <= ends_s.get(way, 0)
 
 
 @app.task(retries=1)

@@ -98,6 +98,7 @@ class Cleanups:
             stored = steps.failures.save(kept)
             if stored is not None and not steps.journal.had(ended):
                 await self._wait(stored, is_cancelled=True)
+            steps.sequencer.timers.influence.end_slow_cancel()
 
     def storing(self, name: str, cancels: int) -> AbstractContextManager[object]:
         """Surround the storing of a step's outcome. Note first if its function has outlasted a cancel.

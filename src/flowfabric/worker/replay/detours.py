@@ -21,8 +21,10 @@ from flowfabric.contract.step import NOTE, StepDone
 from flowfabric.worker.attempt import Attempt, handled_error
 from flowfabric.worker.call_names import Use
 from flowfabric.worker.journal import DETOUR, Journal
+from flowfabric.worker.replay.influence import SLOW_CANCEL
 from flowfabric.worker.replay.sequencer import Sequencer
 from flowfabric.worker.replay.timers import EXPIRED
+from flowfabric.worker.step_records import CLEANUP_ENDS
 
 NOTE_BYTES: Final = 256 * 1024
 """A further entry begins after so many."""
@@ -179,7 +181,8 @@ class Detours:
         starts += [at for at, (_, handled) in enumerate(self._uses) if id(handled) in ids]
         uses = [use for use, _ in self._uses[min(starts) :]] if starts else []
         if not any(name.startswith(EXPIRED) for name in forgotten):
-            aside = {number for number, got in self._behind.items() if forgotten.isdisjoint(got)}
+            causes = forgotten | {SLOW_CANCEL for name in forgotten if name.endswith(CLEANUP_ENDS)}
+            aside = {number for number, got in self._behind.items() if causes.isdisjoint(got)}
             first = {use.plain: at for at, use in reversed([*enumerate(uses)]) if use.number not in aside}
             # A number of the detour is taken later at the retry, so all after it move up.
             uses = [use for at, use in enumerate(uses) if at >= first.get(use.plain, len(uses))]

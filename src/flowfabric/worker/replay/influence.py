@@ -14,6 +14,8 @@ Names = tuple[str, ...]
 
 NAMES_MAX: Final = 32
 """So many failures stand for all."""
+SLOW_CANCEL: Final = ""
+"""Stands for the end of any slow cancel. Once that is forgotten, the branches behind it go on sooner."""
 OWN: Final = ContextVar[Names]("influence", default=())
 """That of the current task."""
 
@@ -44,6 +46,11 @@ class Influence:
             self._task_ids.clear()
         self.latest = _join(self.latest, names)
         self._task_ids.add(id(task))
+
+    def end_slow_cancel(self) -> None:
+        """Note that the current task, and all that it wakes, have waited for the turn of a cancel's end."""
+        add(SLOW_CANCEL)
+        self.latest = _join(self.latest, (SLOW_CANCEL,))
 
     def take(self) -> Names:
         """Note that the current task goes on after the latest event, and return its influence."""
