@@ -148,6 +148,27 @@ async def test_a_copy_that_comes_too_late_is_warned_of(ff) -> None:
     assert "has gone to another input" in line.text
 
 
+@app.task
+async def pauses_before_its_copies(ctx: Context) -> None:
+    """At the second start a new copy waits for the others, which a pause holds up."""
+
+    async def known() -> None:
+        if ctx.fencing_token == 2:
+            asyncio.get_running_loop().call_later(0.5, (is_late := asyncio.Event()).set)
+            await is_late.wait()
+            await ctx.delay(1)
+        await asyncio.gather(*(drafter.ainvoke({"messages": each}) for each in "ab"))
+
+    await asyncio.gather(known(), *(drafter.ainvoke({"messages": each}) for each in "c" * ctx.is_resumed))
+    await ctx.sleep("rest", 1)
+
+
+async def test_a_pause_is_no_sign_of_another_input(ff) -> None:
+    run = await ff.submit(pauses_before_its_copies)
+    await run.result()
+    assert (paid, await run.log()) == (Counter("abc"), [])
+
+
 @app.task(retries=1)
 async def begins_elsewhere(ctx: Context) -> dict[str, str]:
     """The first attempt leaves a name without a result. Another input takes it, and the first one comes later."""

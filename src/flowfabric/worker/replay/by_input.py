@@ -92,6 +92,7 @@ class NamesByInput:
         self._has_matched |= known is not None
         if known is None and self._expects_owners(place):
             await self._wait_for_owners(place)
+            await self._steps.run.admit(begins=True)
         of_detours = {name for name in free if name in detours} if known is None else ()
         name = unique_name(
             self._steps, self._steps.calls.next_free(place, of_detours) if of_detours else known or place
@@ -138,7 +139,7 @@ class NamesByInput:
                             await self._taken.wait()
         except TimeoutError:
             self._is_patient = False
-            if self._is_concurrent:
+            if self._is_concurrent and self._steps.run.pause is None:  # a pause holds the owners up
                 self._warn(
                     f"{place!r} has another input than before: have a step return times and random values"
                 )
