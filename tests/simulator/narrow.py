@@ -90,7 +90,7 @@ def draw_tangled(seed: str) -> list[Event]:
 
 
 def _branch_inside(chance: random.Random, item: Item) -> Item:
-    """Give some steps two branches of numbered steps. The order of their results decides the numbers."""
+    """Give some steps two branches of numbered steps. The order of their results and failures decides the numbers."""
     if (
         item.get("do") != "nested"
         or any(each["do"] != "step" for each in item["items"])
@@ -106,6 +106,7 @@ def _branch_inside(chance: random.Random, item: Item) -> Item:
                 "seconds": chance.choice([0, 0.3, 0.7]),
                 "unique": 1,
             }
+            | chance.choice([{}, {}, {"failures": 1, "catch": 1}])
             for n in range(2)
         )
         branches.append({"do": "series", "name": f"series{step['name']}", "items": [*before, step]})
