@@ -79,7 +79,7 @@ async def check_last_stored(
     run, kept = steps.run, steps.journal.kept
     if kept is None or run.is_past or name not in kept.steps or name in kept.undone:
         return
-    if steps.calls.next_free(plain) in kept.steps:
+    if run.pause is not None or steps.calls.next_free(plain) in kept.steps:  # held branches take no numbers
         return
     if run.is_resumed and (name == plain or _has_open_call(kept)):
         return

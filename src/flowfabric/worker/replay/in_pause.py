@@ -38,10 +38,15 @@ class InPause:
             self._after_failure.append(timer)
         timer.fire()
 
-    async def wait_for_passed(self) -> None:
-        """Hold a new step or wait until passed limits have fired. A pause stops them, so the next start begins it."""
+    async def admit_new(self) -> None:
+        """Hold a new step or wait until passed limits have fired: nothing begins after its deadline.
+
+        A pause stops these limits, and the branches that have yet to reach their stored events. So the next start
+        begins it, and sees whether the code has changed.
+        """
         steps = self._steps
-        if not await steps.sequencer.timers.wait_for_passed(lambda: steps.run.pause is not None):
+        have_fired = await steps.sequencer.timers.wait_for_passed(lambda: steps.run.pause is not None)
+        if not have_fired or (steps.sequencer.passed_by and steps.run.pause is not None):
             with steps.aside():
                 await steps.run.admit(begins=True)
 
