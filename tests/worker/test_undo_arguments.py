@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import uuid
 
 import pytest
@@ -167,3 +168,45 @@ async def returns_meanwhile(ctx: Context, rounds: int) -> None:
 async def test_nor_does_one_whose_cancel_arrives_after_the_return(ff, caplog, rounds: int) -> None:
     await (await ff.submit(returns_meanwhile, rounds)).result()
     assert not any("names no step" in line for line in caplog.messages)
+
+
+refusing: set[str] = set()
+
+
+async def refund_or_refuse(key: str) -> None:
+    if key in refusing:
+        raise PermanentError("the bank refuses")
+    refunded.append(key)
+
+
+@app.task
+async def pays_per_attempt(ctx: Context) -> None:
+    await ctx.undo("pay", refund_or_refuse, str(ctx.attempt))
+    await ctx.step("pay", asyncio.sleep, 0)
+    raise PermanentError("sold out")
+
+
+@pytest.mark.parametrize("refused_until", [*itertools.product(range(3), range(1, 3), [2])], ids=str)
+async def test_reruns_from_a_step_have_each_payment_refunded_once(ff, refused_until) -> None:
+    """The refund of each attempt fails in all undoings up to one. Later attempts move its number meanwhile."""
+    run = await ff.client.submit(pays_per_attempt)
+    for attempt in range(4):
+        refusing.clear()
+        refusing.update(str(each) for each, last in enumerate(refused_until) if attempt <= last)
+        if attempt:
+            await run.rerun(from_step="pay")
+        await ff.advance(minutes=1)
+    assert sorted(refunded) == [*"0123"]
+
+
+async def test_a_rerun_drops_no_refund_of_an_earlier_attempt(ff) -> None:
+    refusing.clear()
+    refusing.add("0")
+    run = await ff.client.submit(pays_per_attempt)
+    for from_step in ("pay", ""):
+        await ff.advance(minutes=1)
+        await run.rerun(from_step=from_step)
+    refusing.clear()
+    await ff.advance(minutes=1)
+    assert sorted(refunded) == ["0", "1"]
+    assert (await run.describe()).failure.category == "not_undone"

@@ -5,6 +5,7 @@ It fails as `not_undone` where it would keep a result of which a part is undone,
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Container, Mapping, Sequence
 from itertools import dropwhile
 from typing import Final
@@ -107,16 +108,18 @@ def _undone_in_part(name: str) -> PermanentError:
 
 
 def _check_whole_names(steps: Sequence[StepInfo], undone: Mapping[str, UndoRecord], life: int) -> None:
-    """Fail if only some of the functions of one name have run, for a step or for the calls of a loop.
+    """Fail if only some of the functions of one name have run, for a step, its attempts, or the calls of a loop.
 
     The undoing numbers them in its own order, so a record does not say which call of a loop is undone.
     """
     results = {undone_name(step.name.removesuffix(name_came("")), life): step for step in steps}
+    entries = (undone_by(step.name) for step in steps if step.name.startswith(TO_UNDO))
+    attempts = Counter(undone_name(name, life) for number, name in entries if number == 1)
     begun: dict[str, int] = {}
     for key, record in sorted(undone.items(), key=lambda each: each[1].at_ms):  # the latest count holds
-        name, count = (record.among.name, record.among.functions) if record.among else (key, 1)
+        name, count = (record.among.name, record.among.functions) if record.among else (key, 0)
         if name in results and record.covers(results[name]):
-            begun[name] = count
+            begun[name] = count or attempts[undone_name(short_name(results[name].name), life)]
     for name, count in begun.items():
         records = (undone.get(with_number(name, number + 1)) for number in range(count))
         if not all(each is not None and each.covers(results[name]) for each in records):
