@@ -13,6 +13,7 @@ from collections import Counter
 import pytest
 
 from flowfabric import App, Context, StepFailed
+from flowfabric.payloads import settings
 from tests.worker.slow_store import slow_down
 
 SEEDS = int(os.environ.get("FLOWFABRIC_ORDER_SEEDS", "24"))
@@ -97,7 +98,10 @@ async def tries(ctx: Context, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-async def test_numbered_inner_steps_keep_their_numbers(ff, seed: int, caplog) -> None:
+async def test_numbered_inner_steps_keep_their_numbers(ff, seed: int, caplog, monkeypatch, tmp_path) -> None:
+    if seed % 5 == 0:  # values are put aside, and the turns of failures with them
+        monkeypatch.setenv(settings.PLACE, str(tmp_path))
+        monkeypatch.setenv(settings.FROM, "8")
     if seed % 4:
         slow_down(ff, seed)
     await (await ff.submit(tries, seed)).result()
