@@ -255,7 +255,6 @@ async def _hop(app: App, ctx: Context, hop: Hop) -> list[str]:
             await _register(ctx, name, bookings[0], release, bookings[:2], hop["hops"][0]["refusals"])
             return bookings
         case "loop":
-            History.current.note("loops", run)
             bookings = []
             for each in hop["hops"]:
                 bookings += await ctx.call(app.tasks[LOOPED], [each])
@@ -418,11 +417,6 @@ def check_releases(outcome: Any, history: History) -> None:
         is_calm = (not history.faults or all(map(outcome.has_undone_in_one_go, ids))) and not history.counts[
             top.info.execution_id, "note interrupts"
         ]
-        # A rerun from the middle of a loop changes the numbers of its undo functions.
-        is_calm &= not any(
-            each.execution_id in ids and each.from_step and history.counts[each.execution_id, "note loops"]
-            for each in history.requested("execution.replay")
-        )
         if twice := [each for each in booked if released[each] > 1 and is_calm]:
             history.violate("a booking is released twice", sorted(twice), top.info.execution_id)
         held = {*_held_by(top)}

@@ -14,11 +14,12 @@ app = App("arguments")
 paid: list[str] = []
 refunded: list[str] = []
 outages: list[Exception] = []
+refusing: set[str] = set()
 
 
 @pytest.fixture
 def flowfabric_app() -> App:
-    for each in (paid, refunded, outages):
+    for each in (paid, refunded, outages, refusing):
         each.clear()
     return app
 
@@ -170,9 +171,6 @@ async def test_nor_does_one_whose_cancel_arrives_after_the_return(ff, caplog, ro
     assert not any("names no step" in line for line in caplog.messages)
 
 
-refusing: set[str] = set()
-
-
 async def refund_or_refuse(key: str) -> None:
     if key in refusing:
         raise PermanentError("the bank refuses")
@@ -200,7 +198,6 @@ async def test_reruns_from_a_step_have_each_payment_refunded_once(ff, refused_un
 
 
 async def test_a_rerun_drops_no_refund_of_an_earlier_attempt(ff) -> None:
-    refusing.clear()
     refusing.add("0")
     run = await ff.client.submit(pays_per_attempt)
     for from_step in ("pay", ""):
@@ -210,3 +207,23 @@ async def test_a_rerun_drops_no_refund_of_an_earlier_attempt(ff) -> None:
     await ff.advance(minutes=1)
     assert sorted(refunded) == ["0", "1"]
     assert (await run.describe()).failure.category == "not_undone"
+
+
+@app.task
+async def pays_in_a_loop(ctx: Context) -> None:
+    for item in "abc":
+        await ctx.undo("charge", refund_or_refuse, await ctx.call(charge, item))
+    raise PermanentError("sold out")
+
+
+@pytest.mark.parametrize("from_step", ["charge (2)", "charge (3)"])
+@pytest.mark.parametrize("refused", ["a", "b", "c", "ab", "ac", "bc"])
+async def test_a_rerun_from_the_middle_of_a_loop_repeats_no_refund(ff, refused, from_step) -> None:
+    refusing.update(refused)
+    run = await ff.client.submit(pays_in_a_loop)
+    await ff.advance(minutes=1)
+    refusing.clear()
+    await run.rerun(from_step=from_step)
+    await ff.advance(minutes=1)
+    kept = "a" if from_step == "charge (2)" else "ab"
+    assert [refunded.count(each) for each in kept] == [1] * len(kept)
