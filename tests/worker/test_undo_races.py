@@ -91,10 +91,11 @@ async def races(ctx: Context, way: str, loser: str, has_deed_before: bool) -> No
 @pytest.mark.parametrize("loser", ["thread", "sleep", "step"])
 async def test_a_loser_loses_again(ff: Lab, way: str, loser: str, has_deed_before: bool) -> None:
     run = ff.client.run((await ff.submit(races, way, loser, has_deed_before)).id)
-    await ff.advance(minutes=1)
-    await run.cancel()
-    await ff.advance(minutes=2)
-    await run.rerun()
+    for _ in range(2):  # the second undoing replays a rerun
+        await ff.advance(minutes=1)
+        await run.cancel()
+        await ff.advance(minutes=2)
+        await run.rerun()
     await ff.advance(hours=2)
     assert (await run.describe()).public_state == "completed"
-    assert winners == ["booked"] * 4
+    assert winners == ["booked"] * 6
