@@ -220,7 +220,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         # A thread may have handed in its result since the last poll.
         if ready := self._waits.wait(SILENCE_S if len(self._waits.get_map()) > self._sockets else 0):
             return ready
-        if self._idle:
+        if self._idle and (timeout is None or timeout >= RESOLUTION_S):  # else a timer fires in this round
             for idle in self._idle:
                 if not idle.done():
                     idle.set_result(None)

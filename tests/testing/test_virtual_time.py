@@ -105,3 +105,16 @@ def test_a_wait_for_a_rounding_error_takes_time(start_s: float, rest_s: float) -
 
     with asyncio.Runner(loop_factory=new_loop) as runner:
         assert 0 < runner.run(measure()) < 1e-5
+
+
+@pytest.mark.parametrize("rest_s", [1e-9, 1e-6, 9e-6])
+def test_a_loop_is_not_idle_before_a_timer_that_counts_as_due(rest_s: float) -> None:
+    """Else `ff.advance` would jump past the timers that follow from it."""
+
+    async def main() -> bool:
+        sleeping = asyncio.create_task(asyncio.sleep(rest_s))  # sleeps: by virtual time
+        await asyncio.get_running_loop().wait_idle()
+        return sleeping.done()
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        assert runner.run(main())
