@@ -113,3 +113,25 @@ async def test_a_rerun_that_does_not_come_to_the_submit_says_how_to_have_it_done
     await ff.client.run(submitted).rerun()
     await ff.advance(minutes=5)
     assert happened == ["written", "sent"]
+
+
+@app.task
+async def tracks(ctx: Context) -> None:
+    submitted = await ctx.submit(mail)
+    await ctx.step("label", int)
+    await ctx.undo("label", lambda: happened.append(submitted.id))
+    await ctx.wait_for_signal("confirmed")
+
+
+async def test_an_undoing_gets_the_task_that_a_rerun_has_submitted_anew(ff: Lab) -> None:
+    run = ff.client.run((await ff.submit(tracks)).id)
+    await run.cancel()
+    await ff.advance(seconds=5)
+    await run.rerun(from_step="label")
+    await ff.advance(seconds=5)
+    await run.cancel()
+    await ff.advance(seconds=5)
+    ids = [
+        each.execution.execution_id for each in await read_members(ff.backend, run.id) if each.name == "mail"
+    ]
+    assert happened == ["written", ids[0], "written", ids[1]]
