@@ -227,3 +227,49 @@ async def test_a_rerun_from_the_middle_of_a_loop_repeats_no_refund(ff, refused, 
     await ff.advance(minutes=1)
     kept = "a" if from_step == "charge (2)" else "ab"
     assert [refunded.count(each) for each in kept] == [1] * len(kept)
+
+
+@app.task
+async def reserves(ctx: Context, key: str) -> None:
+    await ctx.undo("reserve", refund_or_refuse, await ctx.step("reserve", str, key))
+
+
+@app.task
+async def reserves_per_attempt(ctx: Context) -> None:
+    await ctx.step("begin", int)
+    await ctx.map(reserves, [f"{each}{ctx.attempt}" for each in "ab"])
+    if ctx.attempt < 2:
+        raise PermanentError("sold out")
+
+
+async def test_an_undoing_that_has_succeeded_lets_reruns_go_on(ff) -> None:
+    """A failed one before it has the older call under another name."""
+    refusing.update(["a0", "b0"])
+    run = await ff.client.submit(reserves_per_attempt)
+    await ff.advance(minutes=1)
+    refusing.remove("a0")
+    for from_step in ("begin", "", ""):
+        await run.rerun(from_step=from_step)
+        await ff.advance(minutes=1)
+        refusing.clear()
+    assert (await run.state(), sorted(refunded)) == ("completed", ["a0", "a1", "b0", "b1"])
+
+
+@app.task(retries=1)
+async def pays_before_it_begins_anew(ctx: Context, is_first: bool = True) -> None:
+    if not is_first:
+        raise PermanentError("sold out")
+    await ctx.undo("label", asyncio.sleep, await ctx.step("label", int))
+    await ctx.undo("pay", refund_or_refuse, str(min(ctx.attempt, 1)))
+    await ctx.step("pay", divmod, 1, ctx.attempt)
+    await ctx.begin_anew(is_first=False)
+
+
+async def test_going_back_repeats_no_refund_of_an_earlier_attempt(ff) -> None:
+    refusing.add("1")
+    run = await ff.client.submit(pays_before_it_begins_anew)
+    await ff.advance(minutes=1)
+    refusing.clear()
+    await run.rerun()
+    await ff.advance(minutes=1)
+    assert refunded == ["0", "1"]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Container, Mapping, Sequence
-from itertools import dropwhile
+from itertools import dropwhile, takewhile
 from typing import Final
 
 import msgspec
@@ -58,7 +58,10 @@ async def find_first_undone_life(
     if not undoings:
         return 0
     latest = [each for each in undoings if not _has_gone_on(run, journal, each)]
-    unfinished = [each for each in latest if each.public_state is not PublicState.COMPLETED]
+    # One that has succeeded has done all that earlier ones have left, though perhaps under other names.
+    unfinished = [*takewhile(lambda each: each.public_state is not PublicState.COMPLETED, reversed(latest))][
+        ::-1
+    ]
     lives: dict[int, Sequence[StepInfo]] = {}
     for life in range(1, journal.earlier + 1):
         command = StepList(execution_id=run.lease.execution_id, earlier=life, payloads=bool(unfinished))
@@ -120,6 +123,11 @@ def _check_whole_names(steps: Sequence[StepInfo], undone: Mapping[str, UndoRecor
         name, count = (record.among.name, record.among.functions) if record.among else (key, 0)
         if name in results and record.covers(results[name]):
             begun[name] = count or attempts[undone_name(short_name(results[name].name), life)]
+    for name, step in results.items() if life else ():  # going back renews entries, so no record covers them
+        count = attempts[undone_name(short_name(step.name), life)]
+        records = filter(None, (undone.get(with_number(name, number + 1)) for number in range(1, count)))
+        if any(each.covers(step) for each in records):
+            begun.setdefault(name, count)
     for name, count in begun.items():
         records = (undone.get(with_number(name, number + 1)) for number in range(count))
         if not all(each is not None and each.covers(results[name]) for each in records):
