@@ -273,3 +273,60 @@ async def test_going_back_repeats_no_refund_of_an_earlier_attempt(ff) -> None:
     await run.rerun()
     await ff.advance(minutes=1)
     assert refunded == ["0", "1"]
+
+
+@app.task
+async def pays_behind_a_step(ctx: Context) -> None:
+    await ctx.undo("label", asyncio.sleep, await ctx.step("label", int))
+    await pays_per_attempt.function(ctx)
+
+
+async def test_a_rerun_that_drops_a_later_registration_repeats_no_refund(ff) -> None:
+    """The undone step comes again between the first two registrations."""
+    run = await ff.client.submit(pays_behind_a_step)
+    for refused, from_step in (("0", "pay"), ("1", "label")):
+        refusing.add(refused)
+        await ff.advance(minutes=1)
+        await run.rerun(from_step=from_step)
+        refusing.clear()
+    await ff.advance(minutes=1)
+    assert refunded == ["0", "2"]
+
+
+@app.task
+async def registers_before_its_calls(ctx: Context) -> None:
+    for item in "ab":
+        await ctx.undo("charge", refund_or_refuse, item)
+        await ctx.call(charge, item)
+    raise PermanentError("sold out")
+
+
+async def test_a_registration_that_has_run_serves_no_new_call(ff) -> None:
+    refusing.add("b")
+    run = await ff.client.submit(registers_before_its_calls)
+    await ff.advance(minutes=1)
+    await run.rerun(from_step="charge")
+    await ff.advance(minutes=1)
+    assert refunded.count("a") == paid.count("a") == 2
+
+
+@app.task
+async def succeeds_at_first(ctx: Context) -> None:
+    for item in "abc":
+        await ctx.undo("charge", refund_or_refuse, await ctx.call(charge, item))
+        await ctx.step(f"label {item}", int)
+    if ctx.attempt == 1:
+        raise PermanentError("sold out")
+
+
+async def test_a_loop_of_a_success_is_not_left_undone_in_part(ff) -> None:
+    refusing.add("a")
+    run = await ff.client.submit(succeeds_at_first)
+    for from_step in ("charge (3)", "label b", ""):
+        await ff.advance(minutes=1)
+        if from_step == "label b":
+            refusing.clear()
+        await run.rerun(from_step=from_step)
+    await ff.advance(minutes=1)
+    assert (await run.state(), sorted(refunded)) == ("completed", [*"abc"])
+    assert paid[-3:] == [*"abc"]

@@ -5,9 +5,8 @@ It fails as `not_undone` where it would keep a result of which a part is undone,
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Collection, Container, Mapping, Sequence
-from itertools import dropwhile, takewhile
+from itertools import dropwhile
 from typing import Final
 
 import msgspec
@@ -59,9 +58,8 @@ async def find_first_undone_life(
         return 0
     latest = [each for each in undoings if not _has_gone_on(run, journal, each)]
     # One that has succeeded has done all that earlier ones have left, though perhaps under other names.
-    unfinished = [*takewhile(lambda each: each.public_state is not PublicState.COMPLETED, reversed(latest))][
-        ::-1
-    ]
+    done = [at for at, each in enumerate(latest, 1) if each.public_state is PublicState.COMPLETED]
+    unfinished = latest[max(done, default=0) :]
     lives: dict[int, Sequence[StepInfo]] = {}
     for life in range(1, journal.earlier + 1):
         command = StepList(execution_id=run.lease.execution_id, earlier=life, payloads=bool(unfinished))
@@ -116,18 +114,11 @@ def _check_whole_names(steps: Sequence[StepInfo], undone: Mapping[str, UndoRecor
     The undoing numbers them in its own order, so a record does not say which call of a loop is undone.
     """
     results = {undone_name(step.name.removesuffix(name_came("")), life): step for step in steps}
-    entries = (undone_by(step.name) for step in steps if step.name.startswith(TO_UNDO))
-    attempts = Counter(undone_name(name, life) for number, name in entries if number == 1)
     begun: dict[str, int] = {}
     for key, record in sorted(undone.items(), key=lambda each: each[1].at_ms):  # the latest count holds
-        name, count = (record.among.name, record.among.functions) if record.among else (key, 0)
+        name, count = (record.among.name, record.among.functions) if record.among else (key, 1)
         if name in results and record.covers(results[name]):
-            begun[name] = count or attempts[undone_name(short_name(results[name].name), life)]
-    for name, step in results.items() if life else ():  # going back renews entries, so no record covers them
-        count = attempts[undone_name(short_name(step.name), life)]
-        records = filter(None, (undone.get(with_number(name, number + 1)) for number in range(1, count)))
-        if any(each.covers(step) for each in records):
-            begun.setdefault(name, count)
+            begun[name] = count
     for name, count in begun.items():
         records = (undone.get(with_number(name, number + 1)) for number in range(count))
         if not all(each is not None and each.covers(results[name]) for each in records):

@@ -15,9 +15,6 @@ from flowfabric.worker.journal import Journal
 from flowfabric.worker.undoing_plan import Undoable
 from flowfabric.worker.undone import OneOfSeveral, UndoRecord
 
-Newer = Mapping[str, Undoable]
-"""The later deeds of the same name, by the names of their steps, the last one first."""
-
 
 class UndoingStep(NamedTuple):
     """The step of an undoing for one deed."""
@@ -38,52 +35,38 @@ class UndoingNames:
         self._deeds: Final = deeds
         self._undone: Final = undone
         self._attempt_index: Final = attempt_index
-        counts = self._counts = Counter(deed.name for deed in deeds)
-        self._several: Final = {
-            deed.name for deed in deeds if counts[deed.name] > 1 and deed.call not in ("", deed.name)
-        }
-        """The names with several functions. The same registration from several attempts counts as one."""
+        self._counts: Final = Counter(deed.name for deed in deeds)
+        self._loops: Final = {deed.name for deed in deeds if deed.call not in ("", deed.name)}
         self._former_counts: Final = defaultdict[str, set[int]](set)
         for among in filter(None, (record.among for record in undone.values())):
             self._former_counts[among.name].add(among.functions)
 
     def find_steps(self, own: Journal) -> Iterator[UndoingStep]:
         """Yield the steps, the last deed first, except the ones that another undoing has under the same name."""
-        names, later = CallNames(()), defaultdict[str, dict[str, Undoable]](dict)
+        names, older = CallNames(()), self._counts.copy()
         for deed in reversed(self._deeds):
-            name, newer = names.take(deed.name), later[deed.name]
+            name, count = names.take(deed.name), self._counts[deed.name]
+            older[deed.name] -= 1
             aliases = [each + name.removeprefix(deed.name) for each in (deed.name, *deed.formerly)]
             # A deploy may have renamed it since an earlier start of this undoing.
             name = next((each for each in aliases if own.had(each) and each not in self._counts), name)
             records = filter(None, map(self._undone.get, aliases))
             former = max(records, key=lambda each: each.at_ms, default=None)
-            if not self._is_record_of(former, len(newer) + 1, deed, newer):
-                yield UndoingStep(deed, name, self._result_of(deed), self._has_moved(deed, newer))
-            newer[name] = deed
+            is_same = former is None or former.among is None or former.among.functions == count
+            if not (is_same and deed.is_covered_by(former, self._attempt_index)):
+                yield UndoingStep(deed, name, self._result_of(deed), self._has_moved(deed, older[deed.name]))
 
     def _result_of(self, deed: Undoable) -> int | OneOfSeveral:
-        if deed.name in self._several:
-            return OneOfSeveral(self._attempt_index, deed.name, self._counts[deed.name])
+        if deed.call and (count := self._counts[deed.name]) > 1:
+            return OneOfSeveral(self._attempt_index, deed.name, count, deed.name in self._loops)
         return self._attempt_index
 
-    def _is_record_of(self, record: UndoRecord | None, number: int, deed: Undoable, newer: Newer) -> bool:
-        """Say whether the record under a number stands for a deed."""
-        if record is None or not deed.is_covered_by(record, self._attempt_index):
-            return False
-        if record.among is not None:  # the older functions have stayed
-            return record.among.functions - number == self._count_older(deed, newer)
-        if deed.name in self._several:  # earlier versions have stored no count
-            return True
-        return sum(each.is_covered_by(record, self._attempt_index) for each in newer.values()) == number - 1
-
-    def _has_moved(self, deed: Undoable, newer: Newer) -> bool:
+    def _has_moved(self, deed: Undoable, older: int) -> bool:
+        """Say whether an undoing with more or fewer functions has run this one. The older ones have stayed."""
         for count in self._former_counts[deed.name]:
-            number = count - self._count_older(deed, newer)
-            record = self._undone.get(with_number(deed.name, number))
-            if record is not None and record.among and self._is_record_of(record, number, deed, newer):
+            record = self._undone.get(with_number(deed.name, count - older))
+            among = record.among if record is not None else None
+            is_of_then = among is not None and (among.name, among.functions) == (deed.name, count)
+            if is_of_then and deed.is_covered_by(record, self._attempt_index):
                 return True
-        records = enumerate(map(self._undone.get, () if deed.name in self._several else newer), 1)
-        return any(self._is_record_of(record, number, deed, newer) for number, record in records)
-
-    def _count_older(self, deed: Undoable, newer: Newer) -> int:
-        return self._counts[deed.name] - len(newer) - 1
+        return False

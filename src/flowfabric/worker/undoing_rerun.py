@@ -6,7 +6,7 @@ A rerun from a step takes a part of that work over. If it succeeds too, its call
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from flowfabric.contract.execution import ExecutionInfo, ExecutionSnapshot
 from flowfabric.contract.flow import MemberInfo
@@ -15,11 +15,11 @@ from flowfabric.contract.states import PublicState, TerminalOutcome
 from flowfabric.contract.step import UNDOER, StepInfo, name_came
 from flowfabric.worker.step_records import tried_name
 from flowfabric.worker.undoing_plan import Plan, Undoable
-from flowfabric.worker.undone import undone_name
+from flowfabric.worker.undone import UndoRecord, find_loops, undone_name
 
 
 def leave_out_success(
-    ended: ExecutionSnapshot, plan: Plan, members: Sequence[MemberInfo]
+    ended: ExecutionSnapshot, plan: Plan, members: Sequence[MemberInfo], undone: Mapping[str, UndoRecord]
 ) -> tuple[list[Undoable], Sequence[MemberInfo]]:
     """Return a run's deeds and members, without the ones that stay with an earlier success."""
     successes = [each for each in ended.replays if each.outcome == TerminalOutcome.SUCCESS.value]
@@ -31,7 +31,7 @@ def leave_out_success(
     if ended.public_state is PublicState.COMPLETED:
         staying -= set(_kept_calls(plan, earlier, attempt_index))
     else:
-        deeds = _since_success(plan, attempt_index)
+        deeds = _since_success(plan, attempt_index, undone)
     return deeds, [each for each in members if each.execution.execution_id not in staying]
 
 
@@ -51,10 +51,10 @@ def _kept_calls(plan: Plan, members: Sequence[MemberInfo], attempt_index: int) -
                     yield call.execution_id
 
 
-def _since_success(plan: Plan, attempt_index: int) -> list[Undoable]:
+def _since_success(plan: Plan, attempt_index: int, undone: Mapping[str, UndoRecord]) -> list[Undoable]:
     """Leave out the deeds of a success. A rerun from a step keeps some, or registers them again.
 
-    The calls of a loop share a name, and are undone all or none.
+    The calls of a loop share a name, and are undone all or none, also if an earlier undoing has begun with them.
     """
     results = {
         undone_name(tried_name(name, stretch.kept.steps).removesuffix(name_came("")), stretch.earlier): step
@@ -69,6 +69,12 @@ def _since_success(plan: Plan, attempt_index: int) -> list[Undoable]:
         return entry is None or entry.attempt_index > attempt_index
 
     repeated = {deed.name for deed in plan.deeds if is_new(results.get(step_of(deed), deed.entry))}
+    loops = find_loops(undone)
+    repeated |= {
+        deed.name
+        for deed in plan.deeds
+        if deed.name in loops and deed.entry and loops[deed.name].covers(deed.entry)
+    }
     replaced = {step_of(deed) for deed in plan.deeds if is_new(deed.entry)}
 
     def serves_again(deed: Undoable) -> bool:

@@ -64,6 +64,8 @@ class OneOfSeveral(msgspec.Struct, frozen=True):
     attempt_index: int
     name: str
     functions: int
+    is_loop: bool = True
+    """False: they are one registration, from several attempts."""
 
 
 _RESULT: Final[msgspec.json.Decoder[int | OneOfSeveral]] = msgspec.json.Decoder(int | OneOfSeveral)
@@ -100,6 +102,12 @@ async def read_undone(run: Attempt, undoings: Sequence[ExecutionInfo]) -> dict[s
                 found = msgspec.structs.replace(found, at_ms=before.at_ms + 1)
             undone |= dict.fromkeys(_forms_of(name), found)
     return undone
+
+
+def find_loops(undone: Mapping[str, UndoRecord]) -> dict[str, UndoRecord]:
+    """Return the latest record of each name that a task has registered several times in one attempt."""
+    records = sorted(undone.values(), key=lambda record: record.at_ms)
+    return {record.among.name: record for record in records if record.among and record.among.is_loop}
 
 
 def _forms_of(name: str) -> tuple[str, ...]:
