@@ -154,7 +154,9 @@ async def part(ctx: Context, name: str, kind: str, held: tuple[str, ...] = ()) -
 @app.task(retries=3, backoff="1s")
 async def orders(ctx: Context, plan: list[str], start: int = 0, held: tuple[str, ...] = ()) -> None:
     (bank,) = banks
-    ends_at, how = bank.ends.setdefault(ctx.attempt, bank.next_end)
+    if not ctx._run.is_past:  # a refused rerun begins no task, and its replay gets no further than before
+        bank.ends.setdefault(ctx.attempt, bank.next_end)
+    ends_at, how = bank.ends[max(each for each in bank.ends if each <= ctx.attempt)]
     for at in range(start, len(plan) + 1):
         if at >= ends_at and how == "fails":
             raise PermanentError("sold out")
