@@ -70,7 +70,7 @@ def check_attempts(outcome: Outcome, history: History) -> None:
         by_id = {each.attempt_id: each for each in attempts}
         if [each.attempt_index for each in attempts] != list(range(run.info.attempt_count)):
             history.violate("attempts are not all listed", (run.info, attempts), run_id)
-        for note in starts:
+        for note in () if run_id in outcome.made_again else starts:
             if note.attempt_id not in by_id or by_id[note.attempt_id].attempt_index != note.attempt:
                 history.violate("a task ran in an attempt that is not listed", note, run_id)
         for before, after in pairwise(attempts):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -14,7 +15,7 @@ from flowfabric.contract import limits
 from flowfabric.contract.attempt import AttemptList
 from flowfabric.contract.budget import BudgetList, BudgetListUsage
 from flowfabric.contract.errors import ExecutionNotFound
-from flowfabric.contract.execution import ExecutionList, ExecutionReadResult
+from flowfabric.contract.execution import ExecutionCreated, ExecutionList, ExecutionReadResult
 from flowfabric.contract.ids import execution_partition
 from flowfabric.contract.lease import LeaseHistory, LeasesClaimed, LeaseTaken
 from flowfabric.contract.relations import FLOW_LANE, UNDOES_TAG
@@ -123,6 +124,7 @@ class Outcome:
         )
         self._changed_partitions = find_changed_partitions(history)
         self._restarted = {each.execution_id for each in history.requested("execution.replay")}
+        self.made_again = _find_made_again(history)
         self._repeating = {note.run for note in history.notes["repeats"]}
         """Runs that have begun anew with the same names."""
         self._any_restarted = any(
@@ -198,7 +200,7 @@ class Outcome:
     def knows_its_steps(self, run: str) -> bool:
         """Whether a run has lost no entries, and has not met old code, which lacks their new names."""
         versions = [note.version for note in self._history.notes["start"] if note.run == run]
-        is_whole = versions == sorted(versions) and not self.may_be_forgotten(run)
+        is_whole = versions == sorted(versions) and not (self.may_be_forgotten(run) or run in self.made_again)
         return is_whole and not self.may_swap_calls(run) and not self._has_swapped_with_a_warning(run)
 
     def has_forgotten_timers(self, run: str) -> bool:
@@ -236,6 +238,17 @@ class Outcome:
         while run in self.runs:
             yield self.runs[run]
             run = self.runs[run].info.flow_id
+
+
+def _find_made_again(history: History) -> set[str]:
+    """Return the ids that a stray request has created again, after a jump of the clock had their ended runs removed."""
+    ended_at: dict[str, float] = {}
+    for call in history.called("execution.cancel", "execution.complete", "execution.fail"):
+        if call.is_ok:
+            ended_at.setdefault(call.command.execution_id, call.ended)
+    calls = history.called("execution.create") if history.had("clock_jump") else ()
+    created = (call for call in calls if isinstance(call.reply, ExecutionCreated))
+    return {run for call in created if call.began > ended_at.get(run := call.reply.execution_id, math.inf)}
 
 
 def _leases_of(reply: Any) -> Any:
