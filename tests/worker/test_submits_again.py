@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -135,3 +136,24 @@ async def test_an_undoing_gets_the_task_that_a_rerun_has_submitted_anew(ff: Lab)
         each.execution.execution_id for each in await read_members(ff.backend, run.id) if each.name == "mail"
     ]
     assert happened == ["written", ids[0], "written", ids[1]]
+
+
+@app.task
+async def loses_patience(ctx: Context) -> None:
+    submit = asyncio.ensure_future(ctx.submit(mail))
+    if ctx.attempt:
+        await asyncio.sleep(0)
+        submit.cancel()
+    await asyncio.wait([submit])
+    if not ctx.attempt:
+        await ctx.delay("1h")
+    await ctx.step("pack", int)
+
+
+async def test_a_cancel_while_it_is_revived_is_no_sign_of_changed_code(ff: Lab) -> None:
+    run = ff.client.run((await ff.submit(loses_patience)).id)
+    await run.cancel()
+    await ff.advance(seconds=5)
+    await run.rerun()
+    await ff.advance(seconds=30)
+    assert (await run.state(), await warnings_of(run)) == ("completed", set())
