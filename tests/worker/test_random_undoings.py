@@ -38,6 +38,8 @@ class Bank:
         self.refused: Counter[str] = Counter()
         self.delivered: set[str] = set()
         """The payments in the results of successes."""
+        self.stale: set[str] = set()
+        """The ones among them that had been refunded before."""
         self.unanswered: set[str] = set()
         self.outages = 0
         """So many payments with new keys get no answer."""
@@ -167,7 +169,7 @@ async def orders(ctx: Context, plan: list[str], start: int = 0, held: tuple[str,
         if at < len(plan):
             held = (*held, *await act(ctx, f"s{at}", plan[at]))
     if not ctx._run.is_past:
-        assert bank.refunded.keys().isdisjoint(held)
+        bank.stale |= bank.refunded.keys() & held
         bank.delivered.update(held)
 
 
@@ -223,6 +225,7 @@ async def test_each_payment_is_delivered_or_refunded_once(ff, seed: int) -> None
         await ff.advance(minutes=2)
 
     assert set(bank.refunded.values()) <= {1}, plan
+    assert not bank.stale, plan
     # The calls of a loop are undone all or none, also after a success.
     assert bank.delivered.isdisjoint(bank.refunded) or (goes_by_steps and "loop" in plan), plan
     left = bank.payments - bank.refunded.keys() - bank.delivered
